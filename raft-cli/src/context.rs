@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::access::Token;
+use raft_kv_client::advanced;
 use raft_kv_client::api::KeyRange;
 use raft_kv_client::{Client, ConnectError, Options};
 use raft_kv_command_line::quoting::quote;
@@ -272,7 +273,7 @@ impl Context {
         // Add the discovered addresses, because the members may have changed since this process
         // started.
         let mut endpoints = self.global.endpoints.clone();
-        let mut discovered = self.client.known_addresses();
+        let mut discovered = advanced::known_addresses(&self.client);
         discovered.retain(|address| !endpoints.contains(address));
         endpoints.append(&mut discovered);
 

@@ -17,13 +17,14 @@ pub struct Config {
     /// election timeout.
     pub heartbeat_ticks: u32,
     /// How long a restarted node waits for the other voters to respond to its
-    /// [survey](crate#rollbacks), in ticks. It then waits up to the same time for the voter with
-    /// the most up-to-date log to be elected. The default is `None`, which means five election
-    /// timeouts.
+    /// [survey](crate#rollbacks), in ticks. The default is `None`, which means one election
+    /// timeout.
     ///
-    /// While a voter is down, each restart takes this much longer, unless the driver [reports its
-    /// silence](crate::Raft::report_silences). 0 turns the survey off, so that a single rolled-back
-    /// disk can lose committed entries.
+    /// While a voter is down, each restart takes this much longer, and writes pause if the quorum
+    /// needs the restarted node. But a rolled-back node can lose the committed entries that only a
+    /// later responder has. raft-node therefore waits five election timeouts, and shortens the wait
+    /// for a dead voter with [`report_silences`](crate::repair::report_silences). 0 turns the
+    /// survey off, so that any rolled-back disk can lose committed entries.
     pub survey_timeout_ticks: Option<u32>,
     /// The seed for election timeouts and request numbers. It is combined with the node's identity,
     /// so all nodes and all groups may use the same one. Outside of tests, draw it at random for
@@ -55,7 +56,7 @@ pub struct Config {
     /// [`ReadError::Busy`](crate::ReadError::Busy). The default is 65,536.
     pub reads_max: usize,
     /// A leader steps down if its disk makes no progress for this many ticks, unless no other voter
-    /// is healthier. See [`Raft::set_disk_wait`](crate::Raft::set_disk_wait). The default is 200.
+    /// is healthier. See [`health::set_disk_wait`](crate::health::set_disk_wait). The default is 200.
     pub disk_stall_ticks: u32,
     /// When to take snapshots. The default is none: the log grows forever, and the driver needs no
     /// support for snapshots.
@@ -185,10 +186,11 @@ impl Config {
         }
     }
 
-    /// The survey timeout in ticks: the configured value, or five election timeouts.
+    /// The survey timeout in ticks: the configured value, or one election timeout.
     pub(crate) fn effective_survey_timeout_ticks(&self) -> u64 {
-        let default = 5 * u64::from(self.election_timeout_ticks);
-        self.survey_timeout_ticks.map_or(default, u64::from)
+        self.survey_timeout_ticks
+            .unwrap_or(self.election_timeout_ticks)
+            .into()
     }
 
     /// Checks the settings.

@@ -7,16 +7,17 @@ use crate::role::RoleName;
 use crate::snapshot::Snapshot;
 use crate::types::{Boot, HardState, Index, JobId, LogId, MemberId, NodeId, Term};
 
-/// Identifies a proposal.
+/// Identifies a proposal by its log entry.
+///
+/// Keep the waiting client under [`entry`](Self::entry), and answer it when [`Effect::Apply`] has
+/// the entry with that id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
-    /// The boot number of the node that accepted the proposal.
-    pub boot: Boot,
-    /// A number that is unique until the node restarts.
-    pub number: u64,
+    /// The entry that the leader has appended. No other proposal gets the same index and term.
+    pub entry: LogId,
 }
 
-/// Identifies the proposals of a batch. Their numbers are consecutive.
+/// Identifies the proposals of a batch. Their entries are consecutive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ProposalIds {
     /// The first proposal.
@@ -28,10 +29,12 @@ pub struct ProposalIds {
 impl ProposalIds {
     /// Iterates over the ids, in the order of the batch.
     pub fn iter(&self) -> impl Iterator<Item = ProposalId> + use<> {
-        let first = self.first;
-        (0..self.count).map(move |i| ProposalId {
-            boot: first.boot,
-            number: first.number + i,
+        let LogId { index, term } = self.first.entry;
+        (0..self.count).map(move |offset| {
+            let index = index.plus(offset);
+            ProposalId {
+                entry: LogId { index, term },
+            }
         })
     }
 }
@@ -99,8 +102,10 @@ pub enum Effect {
     ReadReady(ReadId),
     /// This read has failed. The client should retry it on the current leader.
     ReadFailed(ReadId),
-    /// The outcome of a proposal. Each proposal gets exactly one outcome, before the
-    /// [`Effect::Apply`] that contains its entry.
+    /// The outcome of a proposal. Each proposal gets exactly one.
+    ///
+    /// A committed command is **not applied yet**. If the reply depends on the state machine, send
+    /// it from the [`Effect::Apply`] that has the proposal's [entry](ProposalId::entry).
     Outcome(ProposalId, Outcome),
     /// The node has proof of split brain (two different committed histories) and has stopped. It
     /// rejects all envelopes, proposals and reads. See [Rollbacks](crate#rollbacks).
@@ -164,7 +169,8 @@ pub struct FetchId(pub u64);
 /// The result of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// The proposal is committed in this log entry.
+    /// The proposal is committed in this log entry. For a membership change, that is the entry of
+    /// the final membership.
     Committed(LogId),
     /// The node lost its leadership before it could commit the proposal. A later leader may or may
     /// not commit it.
@@ -200,7 +206,7 @@ pub enum Event {
         term: Term,
     },
     /// The leader has stepped down, because a quorum responded to its heartbeats, but did not
-    /// receive its entries. See [`Raft::bulk_connection_lost`](crate::Raft::bulk_connection_lost).
+    /// receive its entries. See [`health::bulk_connection_lost`](crate::health::bulk_connection_lost).
     ReplicationStalled {
         /// The term in which this node was the leader.
         term: Term,
@@ -215,12 +221,12 @@ pub enum Event {
     },
     /// The leader has found that a member is much slower than a quorum of the voters. If that
     /// member is the leader itself, a leadership transfer usually follows. See
-    /// [`Raft::set_delays`](crate::Raft::set_delays).
+    /// [`health::set_delays`](crate::health::set_delays).
     MemberSlow {
         /// The slow member.
         node: NodeId,
         /// Whether the member's CPU or its disk is the cause.
-        why: crate::Slowness,
+        why: crate::health::Slowness,
     },
     /// A member that [`Event::MemberSlow`] reported is no longer slow, or no longer responds.
     MemberNoLongerSlow {

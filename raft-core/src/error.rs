@@ -219,7 +219,7 @@ pub enum TransferError {
     UnknownNode(NodeId),
     /// The target does not vote, or is about to lose its vote.
     NotAVoter(NodeId),
-    /// The target [reaches no quorum](crate::Raft::report_silences), so it could not win.
+    /// The target [reaches no quorum](crate::repair::report_silences), so it could not win.
     LacksQuorum(NodeId),
     /// No suitable target exists: each other voter is silent for an election timeout, or reaches no
     /// quorum.

@@ -7,6 +7,7 @@
 
 use crate::message::{AppendResult, Envelope, Message};
 use crate::raft::Raft;
+use crate::repair;
 use crate::role::{Leadership, Role};
 use crate::types::{Index, LogId, MemberId, Term};
 
@@ -186,10 +187,9 @@ fn check_transition(before: &CheckedState, raft: &Raft) {
     );
 
     assert!(
-        raft.claim()
-            .is_none_or(|claim| claim > last && matches!(raft.role, Role::Follower)),
+        repair::claim(raft).is_none_or(|claim| claim > last && matches!(raft.role, Role::Follower)),
         "the claim {:?} has outlasted its log or its role",
-        raft.claim()
+        repair::claim(raft)
     );
     check_snapshots(raft);
 

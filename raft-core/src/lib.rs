@@ -4,11 +4,55 @@
 //! The crate decides what to do, and your code around it, the *driver*, does the I/O. The crate has
 //! no threads, clocks, sockets or files, and its only randomness comes from a seed. It is `no_std`
 //! with `alloc`. It follows the Raft paper (Ongaro and Ousterhout, *In Search of an Understandable
-//! Consensus Algorithm*, extended version) and Ongaro's thesis. `docs/paper.md` in the repository
+//! Consensus Algorithm*, extended version) and Ongaro's thesis. [An index][docs/paper.md]
 //! leads from each rule of the paper to its function and its test.
 //!
-//! `README.md` and `examples/` have drivers that run in memory. The package in `example/` is a
-//! durable service, with files and sockets.
+//! A cluster of one node applies a command like this:
+//!
+//! ```
+//! use raft_core::*;
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let me = MemberId { node: NodeId(1), incarnation: Incarnation(1) };
+//! let voters = Some(Membership::of_voters([(me, Default::default())])?);
+//! let mut storage = MemoryStorage::default();
+//! let (config, cluster) = (Config::new(42), ClusterId([1; 16]));
+//! let mut raft = Raft::open(config, cluster, me, voters, &mut storage, LogId::ZERO)?.raft;
+//!
+//! let mut proposal = None;
+//! let mut commands = Vec::new();
+//! while commands.is_empty() {
+//!     raft.tick(1);
+//!     if proposal.is_none() && raft.role() == RoleName::Leader {
+//!         proposal = Some(raft.propose(vec!["hello".into()])?);
+//!     }
+//!
+//!     while let Some(effect) = raft.next_effect() {
+//!         match effect {
+//!             Effect::Persist(job) => {
+//!                 storage.persist(&job)?;
+//!                 raft.persisted(job.id)?;
+//!             }
+//!             Effect::Apply(job) => {
+//!                 for entry in job.entries {
+//!                     if let Payload::Command(command) = entry.payload {
+//!                         commands.push(command);
+//!                     }
+//!                     raft.applied(entry.id.index)?;
+//!                 }
+//!             }
+//!             _ => {} // A real driver handles all effects: see the table below.
+//!         }
+//!     }
+//! }
+//! assert_eq!(commands, ["hello"]);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The [README][raft-core/README.md] has a driver for three nodes. The
+//! [replicated counter][raft-core/durable-counter/README.md] is a durable service, with files and
+//! sockets.
 //!
 //! # Driving a node
 //!
@@ -25,12 +69,10 @@
 //! | [`propose`] | clients want to replicate commands |
 //! | [`read`] | a client wants a linearizable read |
 //! | [`change_membership`], [`transfer_leadership`] | an operator wants a change |
-//! | [`storage_full`] | the disk is full, or has space again |
-//! | [`set_unusable`] | clients cannot connect to this node, or can again |
-//! | [`set_disk_wait`] | a disk operation other than a write to the log holds up requests (optional) |
-//! | [`set_delays`] | the fsync latency and CPU wait time of this node (optional) |
-//! | [`Raft::leader_presumed_dead`], [`Raft::leader_unreachable`] | the leader's connection has closed, or cannot be reopened (optional) |
-//! | [`Raft::bulk_connection_lost`] | a separate connection for entries has failed (optional) |
+//! | [`Raft::leader_presumed_dead`] | the leader's connection has closed, so an election may start early (optional) |
+//!
+//! That is all that a driver needs. The optional modules [`health`], [`repair`] and [`tuning`] are
+//! for full, slow and corrupt disks, and for the last milliseconds.
 //!
 //! After each input, or preferably after each batch of inputs, call [`next_effect`] until it
 //! returns `None`. Each [`Effect`] is a task for the driver. For some effects, the driver must
@@ -40,14 +82,14 @@
 //! | --- | --- | --- |
 //! | [`Effect::Send`] | sends an envelope, which may be lost | |
 //! | [`Effect::Persist`] | writes a job atomically and syncs it | [`persisted`] |
-//! | [`Effect::Apply`] | applies entries to the state machine | [`applied`] |
+//! | [`Effect::Apply`] | applies entries to the state machine, and replies to their clients | [`applied`] |
 //! | [`Effect::FetchLog`] | reads entries from the log | [`fetched`] |
 //! | [`Effect::TakeSnapshot`] | saves the state machine | [`snapshot_taken`], [`snapshot_failed`] |
 //! | [`Effect::SendSnapshot`] | sends a file and an envelope | [`snapshot_transfer_ended`] |
 //! | [`Effect::InstallSnapshot`] | loads a received snapshot | [`snapshot_installed`] |
 //! | [`Effect::CompactLog`] | may remove the start of the log | |
 //! | [`Effect::ReadReady`], [`Effect::ReadFailed`] | replies to a read | |
-//! | [`Effect::Outcome`] | tells a client the result of its proposal | |
+//! | [`Effect::Outcome`] | tells a client that the outcome of its proposal is unknown, or that its membership change is committed | |
 //! | [`Effect::Forked`] | stops the node permanently after split brain, and keeps its data | |
 //! | [`Effect::Event`] | logs it, or ignores it | |
 //!
@@ -64,14 +106,10 @@
 //! [`propose`]: Raft::propose
 //! [`read`]: Raft::read
 //! [`receive`]: Raft::receive
-//! [`set_delays`]: Raft::set_delays
-//! [`set_disk_wait`]: Raft::set_disk_wait
-//! [`set_unusable`]: Raft::set_unusable
 //! [`snapshot_failed`]: Raft::snapshot_failed
 //! [`snapshot_installed`]: Raft::snapshot_installed
 //! [`snapshot_taken`]: Raft::snapshot_taken
 //! [`snapshot_transfer_ended`]: Raft::snapshot_transfer_ended
-//! [`storage_full`]: Raft::storage_full
 //! [`tick`]: Raft::tick
 //! [`transfer_leadership`]: Raft::transfer_leadership
 //!
@@ -145,13 +183,13 @@
 //! corrupted and trimmed. So [`Raft::recover`] begins with a *survey*: the node asks all other
 //! voters for their terms and logs, before it votes or follows a leader. If one node has forgotten
 //! entries but knows the current membership, and the others respond within
-//! [`Config::survey_timeout_ticks`], nothing committed is lost. The survey needs no support from
-//! the driver. The driver may call [`Raft::report_silences`], so that a voter which has long been
+//! [`Config::survey_timeout_ticks`], nothing committed is lost. The default is one election
+//! timeout. The survey needs no support from the driver. The driver may call [`repair::report_silences`](crate::repair::report_silences), so that a voter which has long been
 //! dead delays restarts less.
 //!
 //! If these conditions do not hold, nodes can commit different entries at the same index. This is
 //! split brain, which the API calls a *fork*. A node with proof of a fork stops with
-//! [`Effect::Forked`]. `docs/rollbacks.md` in the repository has the rules and their limits.
+//! [`Effect::Forked`]. [Rollbacks and split brain][docs/rollbacks.md] has the rules and their limits.
 //!
 //! # Snapshots
 //!
@@ -195,8 +233,8 @@
 //!
 //! A [`Raft`] is a plain value, so one thread can drive thousands of groups. Give each its own
 //! [`ClusterId`]. Their jobs can share one sync, and their envelopes one packet. An idle group
-//! needs no ticks, because safety never depends on time. `multi-raft/` in the repository is an
-//! example.
+//! needs no ticks, because safety never depends on time. The repository has
+//! [an example][raft-core/multi-raft/README.md].
 //!
 //! Generate an incarnation for each replica, and remember the groups that a host has deleted.
 //! Otherwise, a host that rejoins a group could vote twice in a term, or bootstrap the group a
@@ -219,10 +257,10 @@
 //!   its disk reuses a boot number, and only the seed tells the two starts apart.
 //! - **Generate a random incarnation when you create a data directory.** The examples that run in
 //!   memory derive it from the node id, which gives no protection against lost disks.
-//! - **Respond to non-members too.** A new node does not know the leader yet, and a removed node
-//!   asks whether it was removed. Either respond on the connection of the request, or remember all
-//!   addresses. New addresses are in the entries and snapshots of a [`PersistJob`], and take effect
-//!   before they are committed.
+//! - **Respond to non-members too.** A new node knows no member yet, a node that was down may not
+//!   know the present leader, and a removed node asks whether it was removed. So the addresses in
+//!   the membership are not enough. Let each node tell its own address when it connects, and respond
+//!   there. With raft-net-tcp, send it in `Local::application`, as the replicated counter does.
 //! - **Call [`receive`](Raft::receive) for all waiting envelopes before [`tick`](Raft::tick).**
 //!   After a pause of the process, the node then hears its leader first.
 //! - **Exit the process after an I/O error.** If a write or an fsync fails, the content of the disk
@@ -255,6 +293,22 @@
 //! | `read/` | linearizable reads | §8 |
 //! | `extensions/rollback/` | disks that lose or roll back data | not covered |
 //! | `extensions/health/` | full, stalled, slow or unusable nodes | not covered |
+//!
+//! # Other documents
+//!
+//! Some links on this page refer to these files in the repository:
+//!
+//! - `docs/paper.md`
+//! - `docs/rollbacks.md`
+//! - `raft-core/README.md`
+//! - `raft-core/durable-counter/README.md`
+//! - `raft-core/multi-raft/README.md`
+//!
+//! [docs/paper.md]: #other-documents
+//! [docs/rollbacks.md]: #other-documents
+//! [raft-core/README.md]: #other-documents
+//! [raft-core/durable-counter/README.md]: #other-documents
+//! [raft-core/multi-raft/README.md]: #other-documents
 #![warn(missing_debug_implementations)]
 #![no_std]
 #![forbid(unsafe_code)]
@@ -270,6 +324,7 @@ mod effect;
 mod election;
 mod error;
 mod extensions;
+pub mod health;
 mod invariants;
 mod log;
 mod membership;
@@ -277,6 +332,7 @@ mod message;
 mod persistence;
 mod raft;
 mod read;
+pub mod repair;
 mod replication;
 mod role;
 #[cfg(feature = "serde")]
@@ -287,6 +343,7 @@ mod step;
 #[cfg(feature = "test-hooks")]
 #[doc(hidden)]
 pub mod test_hooks;
+pub mod tuning;
 mod types;
 mod util;
 
@@ -300,9 +357,6 @@ pub use error::{
     ChangeError, CompletionError, ParseMemberIdError, ProposeError, ReadError, RecoverError,
     Rejected, StartError, TransferError,
 };
-pub use extensions::health::disk_stall::Stalls;
-pub use extensions::health::slow_leader_succession::SlowLeader;
-pub use extensions::health::slow_members::{CpuWait, Delays, Slowness};
 pub use extensions::rollback::fork::Fork;
 pub use log::entries::{Entries, EntriesIntoIter};
 pub use log::entry::{Entry, Payload};
@@ -310,7 +364,7 @@ pub use membership::change::{ChangeStep, MemberRole, MembershipChange};
 pub use membership::{Member, Membership, MembershipError, MembershipParts};
 pub use message::{AppendResult, Envelope, LogReport, Message, RequestId, Sender};
 pub use persistence::open::{OpenError, Opened};
-pub use persistence::recover::{DiskSummary, Recovered};
+pub use persistence::recover::Recovered;
 pub use persistence::storage::{MemoryStorage, Storage};
 pub use raft::Raft;
 pub use role::RoleName;

@@ -29,7 +29,9 @@ use crate::persistence::outbox::Outbox;
 use crate::persistence::pending_writes::PendingWrites;
 use crate::read::follower_read::ForwardedReads;
 use crate::read::read_index::ReadOrigin;
+use crate::repair;
 use crate::replication::apply::ApplyState;
+use crate::replication::commit::needs_commit_broadcast;
 use crate::role::{Leadership, PendingProposal, Role, RoleName};
 use crate::snapshot::Snapshots;
 use crate::types::{HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
@@ -91,8 +93,7 @@ pub struct Raft {
     /// The current time in ticks. A pause of the process counts as one heartbeat interval at most.
     pub(crate) now: u64,
     pub(crate) rng: Rng,
-    /// The last sequence number given to a request, proposal, read or fetch. It is unique within a
-    /// boot.
+    /// The last sequence number given to a request, read or fetch. It is unique within a boot.
     pub(crate) last_sequence_number: u64,
     pub(crate) outbox: Outbox,
 
@@ -156,11 +157,12 @@ impl Raft {
     /// How many ticks a driver may sleep if no input arrives: from 1 to
     /// [`Config::heartbeat_ticks`].
     ///
-    /// A tick after that time lets the next heartbeat, `ReadIndex` round or election start on time.
-    /// Other deadlines are checked at each tick, and are late by less than a heartbeat interval.
+    /// A tick after that time lets the next heartbeat, `ReadIndex` round or election start on time,
+    /// and tells the followers a new commit index. Other deadlines are checked at each tick, and
+    /// are late by less than a heartbeat interval. Call this after taking all effects.
     #[must_use]
     pub fn ticks_until_deadline(&self) -> u32 {
-        if self.has_reads_for_next_tick() {
+        if self.has_reads_for_next_tick() || needs_commit_broadcast(self) {
             return 1;
         }
 
@@ -188,33 +190,9 @@ impl Raft {
     ///
     /// A wrong guess by a minority does little harm. The election starts with `PreVote` requests,
     /// which the other nodes reject while they hear from the leader (thesis §9.6).
+    #[doc(alias = "campaign")]
     pub fn leader_presumed_dead(&mut self, least_ticks: u32) {
         self.step(|raft| raft.on_leader_presumed_dead(least_ticks));
-    }
-
-    /// Ends the wait of [`leader_presumed_dead`](Self::leader_presumed_dead), because the driver's
-    /// attempt to reconnect to the leader has failed too. This does nothing if the node has heard
-    /// from the leader since.
-    pub fn leader_unreachable(&mut self) {
-        if self.leader.is_some() && self.election_timer.is_leader_disconnected {
-            self.step(|raft| raft.campaign_soon(0, None));
-        }
-    }
-
-    /// Reports for how many ticks the voter `reporter` has had no response from other voters,
-    /// although it has asked them regularly. In Raft, followers do not talk to each other, so only
-    /// a driver with its own pings can know this. Calling it is optional, and has two effects:
-    ///
-    /// - The [survey](crate#rollbacks) gives up on a voter as soon as all responding voters report
-    ///   that it has been silent for the survey timeout. The node still waits for at least an
-    ///   election timeout.
-    /// - A leader does not transfer leadership to a voter that has reached no quorum for an
-    ///   election timeout, until its next report.
-    pub fn report_silences(&mut self, reporter: MemberId, silences: &[(MemberId, u64)]) {
-        if self.membership().is_voter(reporter) {
-            self.record_survey_silences(reporter.node, silences);
-            self.record_quorum_reachability(reporter.node, silences);
-        }
     }
 
     /// Handles an envelope from another node.
@@ -274,14 +252,14 @@ impl Raft {
             return Err(ProposeError::Busy);
         }
 
-        let first = self.last_sequence_number + 1;
+        let first = LogId {
+            index: self.log.last().index.next(),
+            term: self.term,
+        };
         let count = batch.len() as u64;
-        // Reserve a new id for each command, so that an outcome cannot belong to two proposals.
-        self.last_sequence_number += count;
-        self.pending_writes
-            .log_changed(self.log.last().index.next());
+        self.pending_writes.log_changed(first.index);
 
-        for (number, command) in (first..).zip(batch) {
+        for command in batch {
             let id = LogId {
                 index: self.log.last().index.next(),
                 term: self.term,
@@ -294,8 +272,7 @@ impl Raft {
             let bytes = entry.len_bytes();
             // The outcome is reported when the commit index reaches this entry.
             leadership.pending_proposals.push_back(PendingProposal {
-                number,
-                index: id.index,
+                id: ProposalId { entry: id },
                 bytes,
             });
             leadership.pending_proposal_bytes += bytes;
@@ -304,10 +281,7 @@ impl Raft {
         invariants::check_after_propose(self);
 
         Ok(ProposalIds {
-            first: ProposalId {
-                boot: self.identity.boot,
-                number: first,
-            },
+            first: ProposalId { entry: first },
             count,
         })
     }
@@ -425,40 +399,6 @@ impl Raft {
         self.step(|raft| raft.snapshots.is_wanted = true);
     }
 
-    /// Cancels the backoff after a [failed](Self::snapshot_failed) snapshot. Call this when the
-    /// cause of the failure is gone.
-    pub fn retry_snapshot(&mut self) {
-        self.step(|raft| raft.snapshots.cancel_backoff());
-    }
-
-    /// Reports that the file of the snapshot that ends at `last` is corrupt or missing.
-    ///
-    /// If the file belongs to the newest snapshot, the core requests a new snapshot at once. The
-    /// new snapshot may end at the same entry, and then replaces the file. Until it is taken, this
-    /// node cannot restart or send a snapshot.
-    pub fn snapshot_corrupted(&mut self, last: LogId) {
-        self.step(|raft| raft.on_snapshot_corrupted(last));
-    }
-
-    /// Requests log compaction up to `up_to`, including entries that the snapshot policy would
-    /// retain. Use this if their files are corrupt, or if their format is obsolete.
-    ///
-    /// The core requests a snapshot as soon as that entry is applied, and then compacts the log.
-    /// Until then, return no entries for a [`FetchJob`](crate::FetchJob) that asks for corrupt
-    /// entries that are already applied. This needs [`Config::snapshots`].
-    pub fn request_compaction(&mut self, up_to: Index) {
-        self.step(|raft| raft.on_request_compaction(up_to));
-    }
-
-    /// Multiplies the snapshot interval of the [policy](crate::SnapshotPolicy) by `factor`. 0
-    /// counts as 1.
-    ///
-    /// Use this for a large state, if writing it costs more than the log entries do. Only the
-    /// driver knows the size of its snapshots.
-    pub fn set_snapshot_interval_factor(&mut self, factor: u32) {
-        self.step(|raft| raft.on_set_snapshot_interval_factor(factor));
-    }
-
     /// Reports that the transfer `id` of an [`Effect::SendSnapshot`] has ended. `delivered` is true
     /// if the peer has received the snapshot and its envelope.
     ///
@@ -477,17 +417,6 @@ impl Raft {
     /// changed.
     pub fn snapshot_installed(&mut self, last: LogId) -> Result<(), CompletionError> {
         self.step(|raft| raft.on_snapshot_installed(last))
-    }
-
-    /// Asks for an [`Effect::Persist`] with the commit index, if that has risen. Otherwise, it is
-    /// stored only with the next write. Call this before a shutdown, so that the next start applies
-    /// the same entries without a leader.
-    pub fn persist_commit(&mut self) {
-        self.step(|raft| {
-            if raft.commit > raft.stored_commit {
-                raft.pending_writes.record_commit();
-            }
-        });
     }
 
     // ---- outputs ----
@@ -602,7 +531,7 @@ impl Raft {
             term: self.term,
             voted_for: self.voted_for,
             commit: self.commit,
-            claim: self.claim(),
+            claim: repair::claim(self),
         }
     }
 
@@ -625,7 +554,7 @@ impl Raft {
         }
     }
 
-    /// Allocates the sequence number of a new request, membership change or fetch.
+    /// Allocates the sequence number of a new request or fetch.
     pub(crate) fn next_sequence_number(&mut self) -> u64 {
         self.last_sequence_number += 1;
         self.last_sequence_number

@@ -3,6 +3,7 @@
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 
+use crate::effect::ProposalId;
 use crate::election::transfer::Transfer;
 use crate::extensions::health::slow_members::SlowMembers;
 use crate::membership::change::PendingChange;
@@ -90,7 +91,6 @@ pub(crate) struct Leadership {
 /// A proposal that is not committed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PendingProposal {
-    pub(crate) number: u64,
-    pub(crate) index: Index,
+    pub(crate) id: ProposalId,
     pub(crate) bytes: usize,
 }

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use crate::membership::Membership;
 use crate::membership::change::MemberRole;
 use crate::raft::Raft;
+use crate::repair;
 use crate::replication::progress::{Mode, Progress};
 use crate::role::{Role, RoleName};
 use crate::types::{Identity, Index, LogId, MemberId, NodeId, Term};
@@ -117,7 +118,7 @@ pub struct PeerStatus {
     pub inflight_bytes: usize,
     /// Whether the peer has reported a full disk.
     pub full: bool,
-    /// Whether the peer has reported that it is [unusable](Raft::set_unusable).
+    /// Whether the peer has reported that it is [unusable](crate::health::set_unusable).
     pub unusable: bool,
     /// Ticks since the peer's last response. None if it has not responded in this term.
     pub silent_ticks: Option<u64>,
@@ -166,7 +167,7 @@ impl Raft {
             }),
             first: self.log.base().index.next(),
             last,
-            claim: self.claim(),
+            claim: repair::claim(self),
             snapshot: self
                 .snapshots
                 .durable

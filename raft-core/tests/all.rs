@@ -12,6 +12,7 @@ mod attack;
 mod harness;
 
 mod bootstrap_from_snapshot;
+mod default_settings;
 mod encoding;
 mod examples;
 mod failover;

@@ -4,7 +4,7 @@ use crate::harness::{identity, member, membership, short_timeouts};
 use bytes::Bytes;
 use raft_core::{
     Boot, Effect, Envelope, Identity, JobId, LogId, Payload, PersistJob, Raft, Recovered, RoleName,
-    Snapshot, StartError, Term,
+    Snapshot, StartError, Term, tuning,
 };
 
 /// The last entry that the state covers.
@@ -81,7 +81,7 @@ fn single_voter_appends_after_the_initial_snapshot() {
     assert!(matches!(entry.payload, Payload::Command(_)));
     assert!(entry.id.index > INITIAL_SNAPSHOT_END.index);
     assert_eq!(
-        raft.snapshot_at(INITIAL_SNAPSHOT_END.index),
+        tuning::snapshot_at(&raft, INITIAL_SNAPSHOT_END.index),
         Some(initial_snapshot(&[1]))
     );
 }

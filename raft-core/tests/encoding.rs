@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use postcard::{from_bytes, to_stdvec};
 use proptest::prelude::*;
+use raft_core::health::{CpuWait, Delays, SlowLeader, Stalls};
 use raft_core::*;
 
 use crate::attack::{self, Input, member};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::harness::Cluster;
 use crate::random_faults::Rng;
 use crate::slow_links::SlowNetwork;
-use raft_core::{Config, Raft};
+use raft_core::{Config, Raft, health};
 
 /// The default election timeout, in ticks.
 const TIMEOUT: u64 = 100;
@@ -181,7 +181,7 @@ fn the_first_election_after_a_crash_succeeds_at_any_round_trip_time() {
         let noticed_at = network.now;
         for follower in (1..=3).filter(|&id| id != leader) {
             network.cluster.raft(follower).leader_presumed_dead(30);
-            network.cluster.raft(follower).leader_unreachable();
+            health::leader_unreachable(network.cluster.raft(follower));
         }
         network.elect();
 

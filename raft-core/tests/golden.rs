@@ -84,7 +84,7 @@
 //! - `granted=no` rejects a vote. `transfer=yes` marks a `RequestVote` as part of a leadership
 //!   transfer.
 //! - `cluster=other` makes the sender a node of another cluster.
-//! - `overheard=yes` passes the message to `Raft::check_for_fork` instead of `Raft::receive`.
+//! - `overheard=yes` passes the message to `repair::check_for_fork` instead of `Raft::receive`.
 //!
 //! ## Expected values
 //!
@@ -107,6 +107,7 @@ use crate::slow_leaders::cpu_wait_of;
 use goldenscript::Command;
 use raft_core::{
     Boot, Config, Entry, Envelope, Incarnation, Index, LogId, RequestId, RoleName, SnapshotPolicy,
+    health, repair, tuning,
 };
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
@@ -261,7 +262,7 @@ impl Script {
         args.reject_next()?;
 
         let raft = self.cluster().raft(id);
-        raft.report_silences(crate::harness::member(reporter), &silences);
+        repair::report_silences(raft, crate::harness::member(reporter), &silences);
         Ok(String::new())
     }
 
@@ -277,7 +278,7 @@ impl Script {
             "campaign" => campaign(cluster, id)?,
             "leader-dead" => cluster.raft(id).leader_presumed_dead(ticks.unwrap_or(0)),
             "broadcast-commit" => {
-                cluster.raft(id).broadcast_commit();
+                tuning::broadcast_commit(cluster.raft(id));
                 cluster.drain_effects(id);
             }
             _ => {
@@ -332,9 +333,10 @@ impl Script {
             });
         }
         Ok(match cluster.propose(id, &values) {
-            Ok(numbers) => {
+            Ok(entries) => {
                 cluster.node(id).last_rejection = None;
-                format!("proposals {numbers:?}\n")
+                let entries: Vec<String> = entries.iter().map(ToString::to_string).collect();
+                format!("proposals [{}]\n", entries.join(", "))
             }
             Err(error) => {
                 cluster.node(id).last_rejection = Some(format!("{error:?}"));
@@ -345,7 +347,7 @@ impl Script {
 
     fn set_delays(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
-        let delays = raft_core::Delays {
+        let delays = raft_core::health::Delays {
             sync_micros: match args.take_key("sync").unwrap_or("1") {
                 "none" => None,
                 millis => Some(1000 * parse::<u32>(millis)?),
@@ -353,7 +355,7 @@ impl Script {
             cpu: cpu_wait_of(args.take_key("stopped").map_or(Ok(0), parse::<u8>)?),
         };
         while let Some(id) = args.next_pos() {
-            self.cluster().raft(parse(id)?).set_delays(delays);
+            health::set_delays(self.cluster().raft(parse(id)?), delays);
         }
         args.reject_next()?;
         Ok(String::new())
@@ -389,7 +391,7 @@ impl Script {
                 steps.push(crate::harness::parse_step(key, value).ok_or("cannot read a step")?);
             }
             match cluster.change_membership(id, steps, at) {
-                Ok(number) => (format!("change {number}"), None),
+                Ok(entry) => (format!("change {entry}"), None),
                 Err(error) => (format!("refused: {error}"), Some(format!("{error:?}"))),
             }
         };
@@ -516,7 +518,7 @@ impl Script {
                 .insert((from, id), crate::harness::SnapshotContent::new(content));
         }
         if is_overheard {
-            cluster.raft(to).check_for_fork(&envelope);
+            repair::check_for_fork(cluster.raft(to), &envelope);
             cluster.drain_effects(to);
         } else {
             cluster.deliver(envelope);
@@ -544,31 +546,31 @@ impl Script {
             "slow" => cluster.node(id).delays_snapshot_work = true,
             "snapshot-interval" => {
                 let times = count.and_then(|times| u32::try_from(times).ok());
-                cluster
-                    .raft(id)
-                    .set_snapshot_interval_factor(times.unwrap_or(1));
+                tuning::set_snapshot_interval_factor(cluster.raft(id), times.unwrap_or(1));
             }
             "request-snapshot" => {
                 cluster.raft(id).request_snapshot();
                 cluster.drain_effects(id);
             }
             "disk-full" | "has-space" => {
-                cluster.raft(id).storage_full(command.name == "disk-full");
+                health::storage_full(cluster.raft(id), command.name == "disk-full");
                 cluster.drain_effects(id);
             }
-            "unusable" | "usable" => cluster.raft(id).set_unusable(command.name == "unusable"),
+            "unusable" | "usable" => {
+                health::set_unusable(cluster.raft(id), command.name == "unusable");
+            }
             "disk-wait" => {
                 let ticks = count.ok_or("for how many ticks?")?;
-                cluster.raft(id).set_disk_wait(ticks as u32);
+                health::set_disk_wait(cluster.raft(id), ticks as u32);
             }
             "damaged" => {
                 let newest = cluster.raft(id).status().snapshot;
-                cluster.raft(id).snapshot_corrupted(newest);
+                repair::snapshot_corrupted(cluster.raft(id), newest);
                 cluster.drain_effects(id);
             }
             "log-damaged" => {
                 let up_to = count.ok_or("up to which entry?")?;
-                cluster.raft(id).request_compaction(Index(up_to as u64));
+                repair::request_compaction(cluster.raft(id), Index(up_to as u64));
                 cluster.drain_effects(id);
             }
             "snapshot-work" => cluster.do_snapshot_work(id, !fails),
@@ -698,7 +700,7 @@ impl Script {
                 ("log", _) => disk_terms(cluster, id),
                 ("forked", _) => node.is_forked.to_string(),
                 ("awaited", Some(raft)) => crate::harness::format_nodes(
-                    raft.awaited_voters().iter().map(|voter| voter.node),
+                    repair::awaited_voters(raft).iter().map(|voter| voter.node),
                 ),
                 ("deadline_in", Some(raft)) => raft.ticks_until_deadline().to_string(),
                 ("outcomes", _) => node.outcomes.len().to_string(),

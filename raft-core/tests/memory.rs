@@ -28,7 +28,7 @@ fn recovered(entries: u64) -> Raft {
         member: own_member_id(),
         boot: Boot(2),
     };
-    let disk = DiskSummary {
+    let disk = tuning::DiskSummary {
         identity,
         hard_state: HardState {
             term: Term(2),
@@ -43,7 +43,7 @@ fn recovered(entries: u64) -> Raft {
         memberships: vec![(Raft::BOOTSTRAP_ENTRY, membership)],
         applied: Index(entries),
     };
-    Raft::recover_from_summary(config(), disk).unwrap()
+    tuning::recover_from_summary(config(), disk).unwrap()
 }
 
 /// Handles all effects, and stores nothing.

@@ -79,12 +79,12 @@ fn apply_topology(cluster: &mut Cluster, topology: &Topology) {
 /// Whether the cluster can commit a command.
 fn can_commit(cluster: &mut Cluster) -> bool {
     for id in cluster.ids() {
-        let Ok(numbers) = cluster.propose(id, &["x"]) else {
+        let Ok(proposals) = cluster.propose(id, &["x"]) else {
             continue;
         };
         cluster.run(8);
         if matches!(
-            cluster.nodes[&id].outcomes.get(&numbers[0]),
+            cluster.nodes[&id].outcomes.get(&proposals[0]),
             Some(Outcome::Committed(_))
         ) {
             return true;

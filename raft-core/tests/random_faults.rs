@@ -8,7 +8,7 @@
 
 use crate::harness::{Checker, Cluster, short_timeouts};
 use crate::slow_leaders::cpu_wait_of;
-use raft_core::{Envelope, RoleName, SnapshotPolicy};
+use raft_core::{Envelope, RoleName, SnapshotPolicy, health, repair, tuning};
 
 /// A small random generator: xorshift64*.
 pub(crate) struct Rng(u64);
@@ -129,20 +129,23 @@ fn inject_node_faults(cluster: &mut Cluster, rng: &mut Rng, faults: &FaultPercen
     cluster.node(id).holds_writes = rng.chance(faults.delay_writes);
     if rng.chance(3) {
         let full = rng.chance(faults.disk_full);
-        cluster.raft(id).storage_full(full);
+        health::storage_full(cluster.raft(id), full);
         let unusable = rng.chance(faults.disk_full);
-        cluster.raft(id).set_unusable(unusable);
-        cluster.raft(id).set_delays(raft_core::Delays {
-            sync_micros: Some(1000),
-            cpu: cpu_wait_of(if rng.chance(faults.slow) { 90 } else { 0 }),
-        });
+        health::set_unusable(cluster.raft(id), unusable);
+        health::set_delays(
+            cluster.raft(id),
+            raft_core::health::Delays {
+                sync_micros: Some(1000),
+                cpu: cpu_wait_of(if rng.chance(faults.slow) { 90 } else { 0 }),
+            },
+        );
     }
     if rng.chance(2) {
         let delay_ticks = rng.below(4) as u32;
         cluster.raft(id).leader_presumed_dead(delay_ticks);
     }
     if rng.chance(10) {
-        cluster.raft(id).broadcast_commit();
+        tuning::broadcast_commit(cluster.raft(id));
     }
     if rng.chance(10) {
         cluster.node(id).delays_snapshot_work = rng.chance(faults.slow);
@@ -316,7 +319,7 @@ fn heal(cluster: &mut Cluster) {
         }
         cluster.node(id).holds_writes = false;
         cluster.node(id).delays_snapshot_work = false;
-        cluster.raft(id).set_delays(raft_core::Delays::default());
+        health::set_delays(cluster.raft(id), raft_core::health::Delays::default());
         while !cluster.nodes[&id].snapshot_work.is_empty() {
             cluster.do_snapshot_work(id, true);
         }
@@ -327,7 +330,7 @@ fn heal(cluster: &mut Cluster) {
 /// Reads work even if all disks are full and the logs differ in uncommitted commands.
 fn read_on_full_disks(cluster: &mut Cluster) {
     for id in cluster.ids() {
-        cluster.raft(id).storage_full(true);
+        health::storage_full(cluster.raft(id), true);
     }
     cluster.run(200);
     let leader = cluster.leader().expect("full disks elect a leader");
@@ -346,8 +349,8 @@ fn read_on_full_disks(cluster: &mut Cluster) {
 /// commit, serve a read, and end with equal logs.
 fn free_disks_and_assert_convergence(cluster: &mut Cluster) {
     for id in cluster.ids() {
-        cluster.raft(id).storage_full(false);
-        cluster.raft(id).set_unusable(false);
+        health::storage_full(cluster.raft(id), false);
+        health::set_unusable(cluster.raft(id), false);
     }
     // Wait for consequences of earlier faults. For example, a leader may still notice that it was
     // replaced.
@@ -517,7 +520,7 @@ fn disk_rollbacks_lose_no_committed_entry() {
 
 /// Offers a node that has lost entries those of any disk, also of a disk before its corruption.
 fn offer_repair_entries(cluster: &mut Cluster, rng: &mut Rng, id: u64) {
-    if cluster.is_up(id) && cluster.raft(id).claim().is_some() && rng.chance(30) {
+    if cluster.is_up(id) && repair::claim(cluster.raft(id)).is_some() && rng.chance(30) {
         let now = cluster.nodes.values().map(|node| &node.disk);
         let before = cluster
             .checker

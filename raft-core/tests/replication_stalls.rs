@@ -1,6 +1,6 @@
 //! Replication stalls: the leader's heartbeats arrive, but its entries do not.
 
-use raft_core::{ChangeStep, Config, Event, Message, NodeId};
+use raft_core::{ChangeStep, Config, Event, Message, NodeId, health};
 
 use crate::harness::{Cluster, member};
 
@@ -39,7 +39,7 @@ fn time_out_connections(cluster: &mut Cluster, stalled: &[(u64, u64)], times: u3
     for _ in 0..times {
         run_without_entries(cluster, stalled);
         for &(from, to) in stalled {
-            cluster.raft(from).bulk_connection_lost(NodeId(to));
+            health::bulk_connection_lost(cluster.raft(from), NodeId(to));
         }
     }
 }
@@ -60,7 +60,7 @@ fn another_voter_replaces_a_leader_whose_entries_do_not_arrive() {
     for seed in 0..10 {
         let (mut cluster, old) = cluster_with_pending_entry(seed);
         time_out_connections(&mut cluster, &links_from(old), 2);
-        assert!(cluster.raft(old).is_replication_stalled());
+        assert!(health::is_replication_stalled(cluster.raft(old)));
 
         time_out_connections(&mut cluster, &links_from(old), 2);
         assert_ne!(cluster.leader().unwrap(), old, "seed {seed}");
@@ -85,7 +85,7 @@ fn acknowledged_entry_ends_a_replication_stall() {
         time_out_connections(&mut cluster, &links_from(leader), 1);
         run_without_entries(&mut cluster, &[]);
         cluster.propose(leader, &["next"]).unwrap();
-        assert!(!cluster.raft(leader).is_replication_stalled());
+        assert!(!health::is_replication_stalled(cluster.raft(leader)));
     }
 }
 
@@ -103,7 +103,7 @@ fn a_stalled_leader_stays_if_the_others_are_no_quorum() {
     let (mut cluster, leader) = cluster_with_pending_entry(1);
     cluster.crash(leader % 3 + 1, 0);
     time_out_connections(&mut cluster, &links_from(leader), 4);
-    assert!(cluster.raft(leader).is_replication_stalled());
+    assert!(health::is_replication_stalled(cluster.raft(leader)));
     assert_eq!(count_step_downs(&cluster), 0);
 }
 
@@ -130,7 +130,7 @@ fn a_priority_does_not_return_leadership_to_a_node_that_could_not_replicate() {
         .unwrap();
     cluster.run(100);
     assert!(cluster.raft(leader).membership().has_priorities());
-    assert_eq!(cluster.raft(leader).preferred_leaders().count(), 0);
+    assert_eq!(health::preferred_leaders(cluster.raft(leader)).count(), 0);
 }
 
 #[test]

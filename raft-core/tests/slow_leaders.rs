@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 
 use crate::harness::{Cluster, parse_step};
 use crate::random_faults::Rng;
-use raft_core::{Config, CpuWait, Delays};
+use raft_core::Config;
+use raft_core::health::{self, CpuWait, Delays};
 
 const SECOND: u64 = 100;
 
@@ -77,10 +78,13 @@ impl Machines {
     }
 
     fn tick(&mut self, node: u64, ticks: u32, cpu: CpuWait) {
-        self.cluster.raft(node).set_delays(Delays {
-            sync_micros: Some(1000),
-            cpu,
-        });
+        health::set_delays(
+            self.cluster.raft(node),
+            Delays {
+                sync_micros: Some(1000),
+                cpu,
+            },
+        );
         self.cluster.tick(node, ticks);
     }
 

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 
 use crate::harness::{Cluster, envelope, identity, membership, request};
 use bytes::Bytes;
+use raft_core::tuning::{self, DiskSummary};
 use raft_core::{
-    Boot, Config, DiskSummary, Effect, Entry, Envelope, HardState, Identity, Index, JobId, LogId,
-    Message, Payload, ProposeError, Raft, RoleName, Snapshot, Term,
+    Boot, Config, Effect, Entry, Envelope, HardState, Identity, Index, JobId, LogId, Message,
+    Payload, ProposeError, Raft, RoleName, Snapshot, Term, health,
 };
 
 /// A cluster in which each message takes `delay` ticks, and up to `jitter` more. So messages can
@@ -282,7 +283,7 @@ fn log_cache_is_bounded_while_a_node_replays_its_log() {
         memberships: Vec::new(),
         applied: Index::ZERO,
     };
-    let mut raft = Raft::recover_from_summary(config, disk).unwrap();
+    let mut raft = tuning::recover_from_summary(config, disk).unwrap();
     let payload = Payload::Command(Bytes::from(vec![0; 1000]));
     let cache_bytes = |raft: &Raft| raft.status().log_cache_bytes;
     for index in 101..2000u64 {
@@ -358,7 +359,7 @@ fn voter_with_a_full_disk_accepts_only_commands_that_fit_its_reserve() {
             .unwrap();
         let others = cluster.ids().into_iter().filter(|id| *id != leader);
         for id in others {
-            cluster.raft(id).storage_full(true);
+            health::storage_full(cluster.raft(id), true);
         }
         for _ in 0..10 {
             cluster.tick(leader, 1);

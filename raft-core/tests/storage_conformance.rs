@@ -33,7 +33,6 @@ enum Mistake {
     DeletesLaterStates,
     IgnoresEntriesBesideSnapshot,
     StoresSnapshotOnlyWithHardState,
-    TakesLastEntryForApplied,
     SharesKeysBetweenGroups,
 }
 use Mistake::*;
@@ -46,7 +45,6 @@ struct Tables {
     snapshot: Option<Snapshot>,
     states: BTreeMap<Index, Vec<u8>>,
     log: BTreeMap<Index, Entry>,
-    applied: Option<LogId>,
 }
 
 struct Engine<'a> {
@@ -169,13 +167,6 @@ impl Storage for Engine<'_> {
         }
         Ok(states.get(&last.index).cloned())
     }
-
-    fn applied(&mut self) -> Result<Option<LogId>, RecoverError> {
-        if self.mistake == Some(TakesLastEntryForApplied) {
-            return Ok(self.tables.log.values().next_back().map(|entry| entry.id));
-        }
-        Ok(self.tables.applied)
-    }
 }
 
 fn check(mistake: Option<Mistake>) {
@@ -219,7 +210,6 @@ fn conformance_suite_detects_each_storage_mistake() {
         DeletesLaterStates,
         IgnoresEntriesBesideSnapshot,
         StoresSnapshotOnlyWithHardState,
-        TakesLastEntryForApplied,
         SharesKeysBetweenGroups,
     ] {
         let Err(panic) = catch_unwind(|| check(Some(mistake))) else {
@@ -251,24 +241,30 @@ fn open_increments_the_boot_and_returns_the_snapshot_to_restore() {
     });
     let mut config = Config::new(1);
     config.snapshots.insert(SnapshotPolicy::new()).on_demand = true;
-    let open = || {
+    let open = |applied| {
         let mut engine = Engine {
             tables: tables.borrow_mut(),
             mistake: None,
         };
-        let opened = Raft::open(config.clone(), CLUSTER, member(1), None, &mut engine);
+        let opened = Raft::open(
+            config.clone(),
+            CLUSTER,
+            member(1),
+            None,
+            &mut engine,
+            applied,
+        );
         opened.map(|Opened { raft, state }| (raft.status().identity.boot, state))
     };
 
-    assert_eq!(open(), Err(OpenError::MissingSnapshot(last)));
+    assert_eq!(open(LogId::ZERO), Err(OpenError::MissingSnapshot(last)));
     tables.borrow_mut().states.insert(last.index, Vec::new());
-    assert_eq!(open(), Err(OpenError::StateLost(last)));
+    assert_eq!(open(LogId::ZERO), Err(OpenError::StateLost(last)));
     tables.borrow_mut().states.insert(last.index, vec![7]);
-    assert_eq!(open(), Ok((Boot(2), Some(vec![7]))));
+    assert_eq!(open(LogId::ZERO), Ok((Boot(2), Some(vec![7]))));
 
     // A state machine on disk has that state already, and must not continue without its log.
-    tables.borrow_mut().applied = Some(last);
-    assert_eq!(open(), Ok((Boot(3), None)));
+    assert_eq!(open(last), Ok((Boot(3), None)));
     tables.borrow_mut().hard_state = None;
-    assert!(matches!(open(), Err(OpenError::Recover(_))));
+    assert!(matches!(open(last), Err(OpenError::Recover(_))));
 }

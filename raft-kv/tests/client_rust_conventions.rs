@@ -3,10 +3,18 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
-use raft_kv::client::{AdminError, Client, MemberChange, Options, ReadFrom, WatchError};
+use raft_kv::client::{
+    AdminError, Client, ConnectError, MemberChange, Options, ReadFrom, WatchError,
+};
 use raft_kv_state::backup::Backup;
 
 use crate::node_harness::{Nodes, with_timeout};
+
+#[test]
+fn connecting_outside_of_a_runtime_is_an_error() {
+    let error = Client::connect(["127.0.0.1:1"], Options::default()).unwrap_err();
+    assert_eq!(error, ConnectError::NoRuntime);
+}
 
 #[tokio::test]
 async fn a_watch_is_a_stream_that_ends_after_its_error() {

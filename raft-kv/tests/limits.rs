@@ -137,7 +137,8 @@ async fn announce_frame(address: &str, body_bytes: u32) -> CloseReason {
     let now = Duration::ZERO;
     let config = network_with_long_timeouts().into();
     let local = Local::new(wire::PROTOCOL_VERSIONS, ProcessIdentity::default());
-    let mut machine = raft_net_tcp::Connection::dial(config, Role::Client, &local, None, now);
+    let mut machine =
+        raft_net_tcp::advanced::Connection::dial(config, Role::Client, &local, None, now);
     let mut stream = TcpStream::connect(address).await.unwrap();
     let hello = machine.take_transmit(now).concat();
     stream.write_all(&hello).await.unwrap();

@@ -20,7 +20,7 @@ fn alter_last_put(config: &ServerConfig) {
     let dir = &config.node.data_dir;
     let mut options = raft_log::Options::default();
     options.segment_bytes = config.node.segment_bytes;
-    options.identity = raft_log::peek_identity(dir).unwrap().unwrap();
+    options.identity = raft_log::advanced::peek_identity(dir).unwrap().unwrap();
     let (mut log, _) = Log::open(dir, options).unwrap();
     let reader = log.reader();
     let mut entries = Vec::new();

@@ -101,27 +101,6 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Replaces the fallback, at most [`FALLBACK_BYTES_MAX`] bytes. The fallback is a small value
-    /// that a [`Salvage`] returns even if all segments are lost. It becomes durable before the rest
-    /// of the batch, in both copies of the superblock.
-    ///
-    /// Changing the fallback costs two more syncs, while repeating it is free. Therefore, store a
-    /// bound that holds for a long time, such as a term that is far ahead.
-    ///
-    /// [`Salvage`]: crate::salvage::Salvage
-    pub fn fallback(&mut self, fallback: &'a [u8]) -> &mut Self {
-        self.fallback = Some(fallback);
-        self
-    }
-
-    /// Removes the corrupt files that a [repair](crate::salvage::Salvage::repair) has kept, after
-    /// this batch is durable. Use it when the lost records have been restored. Without such files,
-    /// it costs nothing.
-    pub fn remove_corrupt_files(&mut self) -> &mut Self {
-        self.removes_corrupt_files = true;
-        self
-    }
-
     /// Marks a snapshot of this log, which makes it the log's current snapshot. It then covers all
     /// records up to its index, and the files of older snapshots are removed. The records stay
     /// until [`Log::compact`] removes them.
@@ -180,18 +159,6 @@ impl<'a> Batch<'a> {
             term,
             payload,
         })
-    }
-
-    /// Lets a batch with records use the space that is reserved for a full disk. The reserve is an
-    /// eighth of each segment, at most 64 KiB, and is normally kept for batches without records,
-    /// such as votes. Its last quarter is only for compacting, marking snapshots and opening the
-    /// log.
-    ///
-    /// Use this only for records that cannot wait for space, such as a membership change that
-    /// replaces this node.
-    pub fn use_reserve(&mut self) -> &mut Self {
-        self.use_reserve = true;
-        self
     }
 
     /// How much of a segment's reserve the batch may use. `replaces_log` says whether a snapshot in
@@ -289,4 +256,37 @@ impl<'a> Batch<'a> {
         )?;
         check(Oversized::Batch, self.bytes, batch_bytes_max)
     }
+}
+
+/// Lets a batch with records use the space that is reserved for a full disk. The reserve is an
+/// eighth of each segment, at most 64 KiB, and is normally kept for batches without records,
+/// such as votes. Its last quarter is only for compacting, marking snapshots and opening the
+/// log.
+///
+/// Use this only for records that cannot wait for space, such as a membership change that
+/// replaces this node.
+pub fn use_reserve<'a, 'b>(batch: &'b mut Batch<'a>) -> &'b mut Batch<'a> {
+    batch.use_reserve = true;
+    batch
+}
+
+/// Removes the corrupt files that a [repair](crate::salvage::Salvage::repair) has kept, after
+/// the batch is durable. Use it when the lost records have been restored. Without such files,
+/// it costs nothing.
+pub fn remove_corrupt_files<'a, 'b>(batch: &'b mut Batch<'a>) -> &'b mut Batch<'a> {
+    batch.removes_corrupt_files = true;
+    batch
+}
+
+/// Replaces the fallback, at most [`FALLBACK_BYTES_MAX`] bytes. The fallback is a small value
+/// that a [`Salvage`] returns even if all segments are lost. It becomes durable before the rest
+/// of the batch, in both copies of the superblock.
+///
+/// Changing the fallback costs two more syncs, while repeating it is free. Therefore, store a
+/// bound that holds for a long time, such as a term that is far ahead.
+///
+/// [`Salvage`]: crate::salvage::Salvage
+pub fn set_fallback<'a, 'b>(batch: &'b mut Batch<'a>, fallback: &'a [u8]) -> &'b mut Batch<'a> {
+    batch.fallback = Some(fallback);
+    batch
 }

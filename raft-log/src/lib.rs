@@ -3,7 +3,7 @@
 // These definitions replace the links of README.md, which lead to files in the repository.
 //! [docs/rollbacks.md]: #other-documents
 //! [raft-core/durable-counter/README.md]: #other-documents
-//! [sim/README.md]: #other-documents
+//! [raft-log/sim/README.md]: #other-documents
 //!
 #![doc = include_str!("../README.md")]
 //!
@@ -62,8 +62,7 @@
 //! If opening reports corruption or a bad sector, the module [`salvage`] reads what is left, and
 //! builds a new log from it.
 //!
-//! [`Reader::scrub`] scrubs the log while it is open. If it finds corruption, call
-//! [`Log::retire_segments`], and compact up to the index that it returns.
+//! The module [`advanced`] has the scrubbing of an open log.
 //!
 //! # Other documents
 //!
@@ -74,6 +73,7 @@
 //! - `raft-log/sim/README.md`
 #![warn(missing_debug_implementations)]
 
+pub mod advanced;
 pub mod files;
 pub mod inspect;
 #[cfg(doc)]
@@ -117,20 +117,17 @@ pub use error::{Corruption, Failure, InvalidBatch, OpenError, Oversized, ReadErr
 pub use file_kind::LogFile;
 pub use files::{FileHandle, Files, OsFiles, OsLock};
 pub use log::Log;
-pub use open::{Recovery, peek_identity, peek_identity_with};
+pub use open::Recovery;
 pub use options::{
-    FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX, METADATA_BYTES_MAX, Options, OptionsError,
-    SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_METADATA_BYTES_MAX,
+    IDENTITY_BYTES_MAX, METADATA_BYTES_MAX, Options, OptionsError, SEGMENT_BYTES_MAX,
+    SEGMENT_BYTES_MIN, SNAPSHOT_METADATA_BYTES_MAX,
 };
 pub use position::{Position, RecordId};
 pub use prepare_segment::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
-pub use scrub::check_superblock;
 pub use snapshot::{
     FinishedSnapshot, SnapshotCorruption, SnapshotEncoder, SnapshotId, SnapshotReadError,
     SnapshotReader, SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter,
     Snapshots,
 };
-pub use superblock::SUPERBLOCK;
-pub use threads::is_log_thread;

@@ -94,7 +94,7 @@ impl<F: Files> Log<F> {
     ///
     /// # Errors
     /// After [`WriteError::Invalid`] and [`WriteError::Full`], nothing but the
-    /// [fallback](Batch::fallback) was written, and the log stays usable.
+    /// [fallback](crate::advanced::set_fallback) was written, and the log stays usable.
     ///
     /// After [`WriteError::Failed`], it is unknown whether the batch is on the disk. The log
     /// accepts no more writes, and each later call returns [`WriteError::Poisoned`]. The log never
@@ -300,31 +300,6 @@ impl<F: Files> Log<F> {
         self.release_segments()
     }
 
-    /// Prepares to remove corruption that [`Reader::scrub`] has found: rewrites the superblock, and
-    /// continues in a new segment. Returns the last index. [Compacting](Log::compact) up to there
-    /// removes all earlier segments.
-    ///
-    /// # Errors
-    /// See [`Log::commit`].
-    pub fn retire_segments(&mut self) -> Result<u64, WriteError> {
-        self.check_poison()?;
-
-        // Rewrite the valid copy of the superblock first. If the newer copy on the disk is corrupt,
-        // the next write would otherwise risk the only valid one.
-        let confirmed = self.superblock.rewrite_current_copy();
-        self.poison_on_error(confirmed)?;
-        self.write_watermark(WatermarkReason::Idle)?;
-
-        self.rotate_segment(0)?;
-        self.retired_below = self.active.header.number;
-        self.is_watermark_current = false;
-
-        // Release the old segments now if they contain no records, because no compaction would do
-        // it.
-        self.release_segments()?;
-        Ok(self.last_index())
-    }
-
     /// Returns a handle that reads records from any thread.
     #[must_use]
     pub fn reader(&self) -> Reader<F> {
@@ -388,13 +363,6 @@ impl<F: Files> Log<F> {
     #[must_use]
     pub fn metadata(&self) -> Option<&[u8]> {
         self.metadata.as_deref()
-    }
-
-    /// Whether the superblock records that everything is durable. See [`Log::update_watermark`].
-    /// `false` after opening, because opening writes a boot record.
-    #[must_use]
-    pub fn is_watermark_current(&self) -> bool {
-        self.is_watermark_current
     }
 
     /// Whether there is space for the next segment, as far as known without waiting.
@@ -520,7 +488,7 @@ impl<F: Files> Log<F> {
 
         // Do not recycle a compacted segment while cleanup is deferred. The boot record may cause a
         // rotation during that time.
-        if self.options.defers_cleanup {
+        if self.options.advanced.defers_cleanup {
             self.preparer.prefer_new_file(number);
         }
 
@@ -594,7 +562,7 @@ impl<F: Files> Log<F> {
 
         // Start preparing the next segment now, so that the next rotation does not wait. Skip this
         // while cleanup is deferred, because it would overwrite a compacted segment.
-        if !self.options.defers_cleanup {
+        if !self.options.advanced.defers_cleanup {
             self.preparer.start_preparing(number + 1);
         }
         Ok(())
@@ -725,6 +693,38 @@ impl<F: Files> Log<F> {
         let removed = self.remove_obsolete_segments();
         self.poison_on_error(removed)
     }
+}
+
+/// Whether the superblock records that everything is durable. See [`Log::update_watermark`].
+/// `false` after opening, because opening writes a boot record.
+#[must_use]
+pub fn is_watermark_current<F: Files>(log: &Log<F>) -> bool {
+    log.is_watermark_current
+}
+
+/// Prepares to remove corruption that [`advanced::scrub`](crate::advanced::scrub) has found: rewrites the superblock, and
+/// continues in a new segment. Returns the last index. [Compacting](Log::compact) up to there
+/// removes all earlier segments.
+///
+/// # Errors
+/// See [`Log::commit`].
+pub fn retire_segments<F: Files>(log: &mut Log<F>) -> Result<u64, WriteError> {
+    log.check_poison()?;
+
+    // Rewrite the valid copy of the superblock first. If the newer copy on the disk is corrupt,
+    // the next write would otherwise risk the only valid one.
+    let confirmed = log.superblock.rewrite_current_copy();
+    log.poison_on_error(confirmed)?;
+    log.write_watermark(WatermarkReason::Idle)?;
+
+    log.rotate_segment(0)?;
+    log.retired_below = log.active.header.number;
+    log.is_watermark_current = false;
+
+    // Release the old segments now if they contain no records, because no compaction would do
+    // it.
+    log.release_segments()?;
+    Ok(log.last_index())
 }
 
 /// The number of bytes at the end of a segment that are reserved for a full disk.

@@ -155,7 +155,7 @@ impl<F: Files> Log<F> {
         };
 
         let first = superblock.content.segment_first;
-        let read_ahead = (options.background && superblock.content.segment_last > 0)
+        let read_ahead = (options.advanced.background && superblock.content.segment_last > 0)
             .then(|| ReadAhead::start(&segment_dir, first));
         let recovered = recover_and_check(
             &segment_dir,
@@ -191,7 +191,7 @@ impl<F: Files> Log<F> {
 
         // Remove segments only after the superblock is durable. Until then, a power failure could
         // bring back an older superblock that still needs them.
-        let is_deferred = |number: &mut u64| options.defers_cleanup && *number < first;
+        let is_deferred = |number: &mut u64| options.advanced.defers_cleanup && *number < first;
         let leftovers = ObsoleteFiles {
             segments: removed.extract_if(.., is_deferred).collect(),
             snapshots: plan.stale_files,
@@ -220,56 +220,10 @@ impl<F: Files> Log<F> {
             .map_err(WriteError::into_open_error)?;
 
         log.obsolete_files = leftovers;
-        if !log.options.defers_cleanup {
-            log.clean_up()?;
+        if !log.options.advanced.defers_cleanup {
+            clean_up(&mut log)?;
         }
         Ok((log, recovery))
-    }
-
-    /// Removes the snapshots that [`Log::open`] has found obsolete, and prepares the next segment.
-    /// With [`Options::defers_cleanup`], call it before the first commit.
-    ///
-    /// # Errors
-    /// [`OpenError::Io`].
-    pub fn clean_up(&mut self) -> Result<(), OpenError> {
-        let next = self.active.header.number + 1;
-        if self.options.defers_cleanup {
-            // Avoid overwriting a compacted segment, because the caller may not have checked all of
-            // its own files yet.
-            self.preparer.prefer_new_file(next);
-            self.options.defers_cleanup = false;
-        }
-        self.preparer.start_preparing(next);
-
-        let snapshots = std::mem::take(&mut self.obsolete_files.snapshots);
-        if !snapshots.is_empty() {
-            snapshot::remove(&self.files, &self.dir, &snapshots)?;
-            // Make the removal durable. If a crash brought a snapshot back, a later opening could
-            // adopt it.
-            sync_dir(&self.files, &self.dir)?;
-        }
-        Ok(())
-    }
-
-    /// Removes the compacted segments, except two that are kept for reuse, if that frees more than
-    /// `free_bytes`, the free space of the disk.
-    ///
-    /// # Errors
-    /// [`OpenError::Io`].
-    pub fn return_space(&mut self, free_bytes: u64) -> Result<(), OpenError> {
-        // Add up the real file sizes, because an obsolete segment may differ in size from new
-        // segments.
-        let mut obsolete_bytes = 0;
-        for &number in &self.obsolete_files.segments {
-            let file = self.files.open_read(&self.dir.join(segment_name(number)));
-            let bytes = file.and_then(|file| file.len());
-            obsolete_bytes += bytes.unwrap_or(self.options.segment_bytes);
-        }
-
-        if free_bytes < obsolete_bytes {
-            self.remove_obsolete_segments()?;
-        }
-        Ok(self.preparer.return_space(free_bytes)?)
     }
 
     pub(crate) fn remove_obsolete_segments(&mut self) -> Result<(), Failure> {
@@ -298,11 +252,57 @@ impl<F: Files> Log<F> {
         }
         self.commit(&batch)?;
 
-        if self.options.background {
+        if self.options.advanced.background {
             self.preparer.enable_background_threads();
         }
         Ok(())
     }
+}
+
+/// Removes the compacted segments, except two that are kept for reuse, if that frees more than
+/// `free_bytes`, the free space of the disk.
+///
+/// # Errors
+/// [`OpenError::Io`].
+pub fn return_space<F: Files>(log: &mut Log<F>, free_bytes: u64) -> Result<(), OpenError> {
+    // Add up the real file sizes, because an obsolete segment may differ in size from new
+    // segments.
+    let mut obsolete_bytes = 0;
+    for &number in &log.obsolete_files.segments {
+        let file = log.files.open_read(&log.dir.join(segment_name(number)));
+        let bytes = file.and_then(|file| file.len());
+        obsolete_bytes += bytes.unwrap_or(log.options.segment_bytes);
+    }
+
+    if free_bytes < obsolete_bytes {
+        log.remove_obsolete_segments()?;
+    }
+    Ok(log.preparer.return_space(free_bytes)?)
+}
+
+/// Removes the snapshots that [`Log::open`] has found obsolete, and prepares the next segment.
+/// With [`defers_cleanup`](crate::advanced::AdvancedOptions::defers_cleanup), call it before the first commit.
+///
+/// # Errors
+/// [`OpenError::Io`].
+pub fn clean_up<F: Files>(log: &mut Log<F>) -> Result<(), OpenError> {
+    let next = log.active.header.number + 1;
+    if log.options.advanced.defers_cleanup {
+        // Avoid overwriting a compacted segment, because the caller may not have checked all of
+        // its own files yet.
+        log.preparer.prefer_new_file(next);
+        log.options.advanced.defers_cleanup = false;
+    }
+    log.preparer.start_preparing(next);
+
+    let snapshots = std::mem::take(&mut log.obsolete_files.snapshots);
+    if !snapshots.is_empty() {
+        snapshot::remove(&log.files, &log.dir, &snapshots)?;
+        // Make the removal durable. If a crash brought a snapshot back, a later opening could
+        // adopt it.
+        sync_dir(&log.files, &log.dir)?;
+    }
+    Ok(())
 }
 
 /// The obsolete files that [`Log::open`] has found, and that are removed later.
@@ -310,7 +310,7 @@ impl<F: Files> Log<F> {
 pub(crate) struct ObsoleteFiles {
     /// Compacted segments that cannot be reused. They stay until the next compaction.
     segments: Vec<u64>,
-    /// Old snapshots. They stay until [`Log::clean_up`].
+    /// Old snapshots. They stay until [`advanced::clean_up`](crate::advanced::clean_up).
     snapshots: Vec<String>,
 }
 

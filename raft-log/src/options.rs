@@ -9,7 +9,7 @@ pub const IDENTITY_BYTES_MAX: usize = 256;
 pub const METADATA_BYTES_MAX: usize = 64 * 1024;
 /// The maximum size of the metadata of a [snapshot](crate::Snapshots::create), in bytes.
 pub const SNAPSHOT_METADATA_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum size of the [fallback](crate::Batch::fallback), in bytes.
+/// The maximum size of the [fallback](crate::advanced::set_fallback), in bytes.
 pub const FALLBACK_BYTES_MAX: usize = 128;
 /// The minimum of [`Options::segment_bytes`].
 pub const SEGMENT_BYTES_MIN: u64 = 4096;
@@ -39,6 +39,14 @@ pub struct Options {
     /// It is stored when the log is created, and must be the same at each opening. All checksums
     /// depend on it, so files of another log are detected.
     pub identity: Vec<u8>,
+    /// Options that few applications need.
+    pub advanced: AdvancedOptions,
+}
+
+/// The options for simulations, and for applications that verify other files before they write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AdvancedOptions {
     /// Whether threads prepare the next segment and read ahead while the log is opened. Default:
     /// `true`.
     ///
@@ -47,7 +55,7 @@ pub struct Options {
     pub background: bool,
     /// Whether to keep obsolete files when the log is opened, because they may hold the only copy
     /// of data that the caller then finds corrupt. Old snapshots stay until
-    /// [`Log::clean_up`](crate::Log::clean_up). Compacted segments stay until later writes begin a
+    /// [`advanced::clean_up`](crate::advanced::clean_up). Compacted segments stay until later writes begin a
     /// segment or compact the log. Default: `false`.
     ///
     /// Opening still finishes the last compaction, and reuses a segment if the disk is full.
@@ -61,8 +69,10 @@ impl Default for Options {
             first_segment_bytes: None,
             record_bytes_max: 2 * 1024 * 1024 + 64 * 1024,
             identity: Vec::new(),
-            background: true,
-            defers_cleanup: false,
+            advanced: AdvancedOptions {
+                background: true,
+                defers_cleanup: false,
+            },
         }
     }
 }

@@ -81,7 +81,7 @@ pub struct Salvage<F: Files = OsFiles> {
     /// Whether a corrupt write follows [`Salvage::end`], and is trimmed like a torn write. It may
     /// have been acknowledged.
     pub has_lost_last_write: bool,
-    /// The newest [fallback](crate::Batch::fallback). `None` if none was stored, or if the
+    /// The newest [fallback](crate::advanced::set_fallback). `None` if none was stored, or if the
     /// superblock is lost or outdated.
     pub fallback: Option<Vec<u8>>,
     /// The state of the part of the log that is kept. Its metadata is the newest readable one, and

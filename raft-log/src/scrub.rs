@@ -17,61 +17,61 @@ use crate::segment_cache::SegmentInfo;
 use crate::superblock::{SUPERBLOCK, Superblock};
 
 impl<F: Files> Reader<F> {
-    /// Scrubs the log: verifies the superblock and all durable records, as reopening it would. The
-    /// log can be written meanwhile. `pace` receives the size of each record, and may sleep. If it
-    /// returns `false`, the scrub ends early.
-    ///
-    /// Returns an [`OpenError::Corrupt`] or [`OpenError::Io`] for each corrupt file. See
-    /// [`Log::retire_segments`](crate::Log::retire_segments) for the remedy.
-    ///
-    /// The bytes may come from the cache of the operating system. Snapshots are not checked.
-    #[must_use]
-    pub fn scrub(&self, mut pace: impl FnMut(u64) -> bool) -> Vec<OpenError> {
-        // Retry once, because a read that races with a write of the superblock can return a torn
-        // copy.
-        let superblock = || {
-            check_superblock_copies(
-                &self.shared.segment_cache.read_superblock()?,
-                &self.shared.dir,
-            )
-        };
-        let mut errors = Vec::from_iter(superblock().or_else(|_| superblock()).err());
-
-        let end = self.shared.view().end;
-        let mut scrubber = SegmentScrubber::for_open_log(end);
-        for number in (0..=end.segment).rev() {
-            let Some(info) = self.segment_info(number) else {
-                break;
-            };
-
-            // Reopen the file, because a cached handle would hide a missing file or a corrupt
-            // header.
-            let opened = self.shared.segment_cache.open_uncached(&info);
-            match opened.and_then(|segment| scrubber.scrub_segment(&segment, &mut pace)) {
-                Ok(true) => {}
-                Ok(false) => break,
-                // The segment was compacted meanwhile, and so were all before it.
-                Err(_) if self.segment_info(number).is_none() => break,
-                Err(error) => errors.push(error),
-            }
-        }
-        errors
-    }
-
-    /// Returns the paths of the segments in use. The log keeps some open, so it may not notice that
-    /// another process has deleted one.
-    #[must_use]
-    pub fn segment_files(&self) -> Vec<PathBuf> {
-        let view = self.shared.view();
-        view.segments
-            .values()
-            .map(|segment| segment.path.clone())
-            .collect()
-    }
-
     fn segment_info(&self, number: u64) -> Option<Arc<SegmentInfo>> {
         self.shared.view().segments.get(&number).cloned()
     }
+}
+
+/// Returns the paths of the segments in use. The log keeps some open, so it may not notice that
+/// another process has deleted one.
+#[must_use]
+pub fn segment_files<F: Files>(reader: &Reader<F>) -> Vec<PathBuf> {
+    let view = reader.shared.view();
+    view.segments
+        .values()
+        .map(|segment| segment.path.clone())
+        .collect()
+}
+
+/// Scrubs the log: verifies the superblock and all durable records, as reopening it would. The
+/// log can be written meanwhile. `pace` receives the size of each record, and may sleep. If it
+/// returns `false`, the scrub ends early.
+///
+/// Returns an [`OpenError::Corrupt`] or [`OpenError::Io`] for each corrupt file. See
+/// [`advanced::retire_segments`](crate::advanced::retire_segments) for the remedy.
+///
+/// The bytes may come from the cache of the operating system. Snapshots are not checked.
+#[must_use]
+pub fn scrub<F: Files>(reader: &Reader<F>, mut pace: impl FnMut(u64) -> bool) -> Vec<OpenError> {
+    // Retry once, because a read that races with a write of the superblock can return a torn
+    // copy.
+    let superblock = || {
+        check_superblock_copies(
+            &reader.shared.segment_cache.read_superblock()?,
+            &reader.shared.dir,
+        )
+    };
+    let mut errors = Vec::from_iter(superblock().or_else(|_| superblock()).err());
+
+    let end = reader.shared.view().end;
+    let mut scrubber = SegmentScrubber::for_open_log(end);
+    for number in (0..=end.segment).rev() {
+        let Some(info) = reader.segment_info(number) else {
+            break;
+        };
+
+        // Reopen the file, because a cached handle would hide a missing file or a corrupt
+        // header.
+        let opened = reader.shared.segment_cache.open_uncached(&info);
+        match opened.and_then(|segment| scrubber.scrub_segment(&segment, &mut pace)) {
+            Ok(true) => {}
+            Ok(false) => break,
+            // The segment was compacted meanwhile, and so were all before it.
+            Err(_) if reader.segment_info(number).is_none() => break,
+            Err(error) => errors.push(error),
+        }
+    }
+    errors
 }
 
 /// Checks both copies of the superblock of a log that is not open. Opening the log repairs one

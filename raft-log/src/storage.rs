@@ -3,7 +3,7 @@
 //! ```
 //! use std::hash::{BuildHasher, RandomState};
 //!
-//! use raft_core::{ClusterId, Config, MemberId, Membership, NodeId, Opened, Raft};
+//! use raft_core::{ClusterId, Config, LogId, MemberId, Membership, NodeId, Opened, Raft};
 //! use raft_log::Options;
 //! use raft_log::storage::LogStorage;
 //!
@@ -17,7 +17,10 @@
 //! let cluster = ClusterId(*b"orders cluster 1");
 //! // The seed must be different at each start.
 //! let config = Config::new(RandomState::new().hash_one("seed"));
-//! let Opened { raft, state } = Raft::open(config, cluster, member, Some(voters), &mut storage)?;
+//! // A state machine on disk passes the last entry that it has applied instead.
+//! let applied = LogId::ZERO;
+//! let Opened { raft, state } =
+//!     Raft::open(config, cluster, member, Some(voters), &mut storage, applied)?;
 //! # Ok(())
 //! # }
 //! ```
@@ -55,7 +58,7 @@ const ALWAYS_ENCODABLE: &str = "postcard can encode all types of raft-core";
 /// The number of bytes that `load` reads from the log at a time.
 const LOAD_CHUNK_BYTES: usize = 1 << 20;
 
-/// The durable state of a raft-core node whose state machine is in memory.
+/// The durable state of a raft-core node: its identity, hard state, log and snapshots.
 ///
 /// Each call blocks until its data is durable, so one [`PersistJob`] costs one fsync. If you raise
 /// raft-core's limit on the size of a command, raise [`Options::record_bytes_max`] too. Exit the
@@ -257,9 +260,5 @@ impl Storage for LogStorage {
             _ => return Ok(None),
         };
         Ok(Some(snapshots.load(&file)?))
-    }
-
-    fn applied(&mut self) -> Result<Option<LogId>> {
-        Ok(None)
     }
 }

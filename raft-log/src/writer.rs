@@ -1,8 +1,9 @@
 //! Group commit: a thread that writes batches from a bounded queue, for callers that must not wait.
 //!
 //! While one commit is being synced, the next batches collect in the queue. Then they are committed
-//! together, with one sync. A callback on the writer's thread reports each commit. An invalid batch
-//! is a bug in the caller, and ends the writer after committing everything before it.
+//! together, with one sync. A callback on the writer's thread reports each commit. A batch that
+//! is submitted out of order is rejected at once. Any other invalid batch is a bug in the caller, and
+//! ends the writer after committing everything before it.
 //!
 //! # Full disk
 //!
@@ -29,6 +30,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use thiserror::Error;
 
+use crate::advanced;
 use crate::batch::{Batch, OwnedRecord};
 use crate::error::{Failure, WriteError};
 use crate::files::{Files, OsFiles};
@@ -36,7 +38,7 @@ use crate::log::Log;
 use crate::prepare_segment::Space;
 use crate::reader::Reader;
 use crate::snapshot::{FinishedSnapshot, Snapshots};
-use queue::{BatchQueue, Rejected, WriterTask};
+use queue::{BatchQueue, WriterTask};
 
 /// A [`Batch`] that owns its data. Its operations take effect in the order of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,7 +46,7 @@ use queue::{BatchQueue, Rejected, WriterTask};
 pub struct OwnedBatch {
     /// A number chosen by the caller, which [`Completion`] repeats. It must rise with each batch.
     pub job: u64,
-    /// Replaces the [fallback](Batch::fallback), a small value that survives the loss of all
+    /// Replaces the [fallback](crate::advanced::set_fallback), a small value that survives the loss of all
     /// segments.
     pub fallback: Option<Box<[u8]>>,
     /// Replaces the log's [metadata](Batch::metadata).
@@ -55,10 +57,10 @@ pub struct OwnedBatch {
     pub truncate_from: Option<u64>,
     /// The records to [append](Batch::append).
     pub records: Vec<OwnedRecord>,
-    /// Whether the records may use the space that is [reserved](Batch::use_reserve) for a full
+    /// Whether the records may use the space that is [reserved](crate::advanced::use_reserve) for a full
     /// disk. Batches before this one in the queue must fit as well.
     pub use_reserve: bool,
-    /// Whether to [remove the corrupt files](Batch::remove_corrupt_files) that a repair has kept,
+    /// Whether to [remove the corrupt files](crate::advanced::remove_corrupt_files) that a repair has kept,
     /// after this batch is durable.
     pub remove_corrupt_files: bool,
 }
@@ -92,19 +94,19 @@ impl OwnedBatch {
         let mut batch = Batch::new();
         self.add_to(&mut batch);
         if self.use_reserve {
-            batch.use_reserve();
+            advanced::use_reserve(&mut batch);
         }
         batch
     }
 
     /// Appends all operations to `batch`, to commit several batches at once. The caller decides
-    /// whether they may [use the reserve](Batch::use_reserve) together.
+    /// whether they may [use the reserve](crate::advanced::use_reserve) together.
     pub fn add_to<'a>(&'a self, batch: &mut Batch<'a>) {
         if let Some(fallback) = &self.fallback {
-            batch.fallback(fallback);
+            advanced::set_fallback(batch, fallback);
         }
         if self.remove_corrupt_files {
-            batch.remove_corrupt_files();
+            advanced::remove_corrupt_files(batch);
         }
         if let Some(metadata) = &self.metadata {
             batch.metadata(metadata);
@@ -146,7 +148,7 @@ pub enum Completion {
     /// [`Writer::retire_segments`] is done.
     Retired {
         /// The last index of the log. Compacting up to it removes all [retired
-        /// segments](Log::retire_segments).
+        /// segments](crate::advanced::retire_segments).
         last: u64,
     },
     /// The thread has ended and nothing more is written. A write failed, a batch was invalid
@@ -222,6 +224,17 @@ pub enum SubmitError {
     /// The writer was closed or has failed.
     #[error("the writer has stopped; nothing more can be written")]
     Closed(OwnedBatch),
+    /// The first record does not follow the records that were submitted before. The writer goes on.
+    #[error(
+        "the next record must have index {expected}; if several threads submit, let each choose its indexes and submit under \
+         one lock"
+    )]
+    OutOfOrder {
+        /// The rejected batch.
+        batch: OwnedBatch,
+        /// The index that its first record needs.
+        expected: u64,
+    },
 }
 
 /// Why [`Writer::close`] did not write everything.
@@ -282,6 +295,7 @@ impl<F: Files> Writer<F> {
         let queue = Arc::new(BatchQueue::new(
             options.queue_batches_max.max(1),
             options.queue_bytes_max,
+            log.last_index(),
         ));
 
         // Create the handles now, because the thread will own the log.
@@ -307,11 +321,13 @@ impl<F: Files> Writer<F> {
 
     /// Adds a batch to the queue. Waits while the queue is full, but never for space on the disk.
     ///
+    /// Submit batches in the order of their indexes and job numbers. Threads that share a writer
+    /// must hold one lock from choosing these numbers until this call returns.
+    ///
     /// # Errors
-    /// [`SubmitError::Closed`] if the writer has stopped. [`SubmitError::QueueFull`] if the queue
-    /// is full because the disk is full.
+    /// See [`SubmitError`].
     pub fn submit(&self, batch: OwnedBatch) -> Result<(), SubmitError> {
-        self.push(batch, true)
+        self.queue.push(batch, true)
     }
 
     /// Adds a batch to the queue without waiting.
@@ -319,7 +335,7 @@ impl<F: Files> Writer<F> {
     /// # Errors
     /// See [`SubmitError`].
     pub fn try_submit(&self, batch: OwnedBatch) -> Result<(), SubmitError> {
-        self.push(batch, false)
+        self.queue.push(batch, false)
     }
 
     /// Calls [`Log::compact`] before any waiting batch is written, because on a full disk they wait
@@ -331,7 +347,7 @@ impl<F: Files> Writer<F> {
         self.queue.request_compaction(up_to)
     }
 
-    /// Calls [`Log::retire_segments`], and reports [`Completion::Retired`]. On a full disk, nothing
+    /// Calls [`advanced::retire_segments`](crate::advanced::retire_segments), and reports [`Completion::Retired`]. On a full disk, nothing
     /// is reported: scrub the log again later.
     pub fn retire_segments(&self) {
         self.queue.request_retire_segments();
@@ -367,15 +383,6 @@ impl<F: Files> Writer<F> {
             Ok(result) => result,
             Err(panic) => Err(panic_to_error(self.reader.dir(), panic.as_ref()).into()),
         }
-    }
-
-    fn push(&self, batch: OwnedBatch, wait: bool) -> Result<(), SubmitError> {
-        self.queue
-            .push(batch, wait)
-            .map_err(|rejected| match rejected {
-                Rejected::Full(batch) => SubmitError::QueueFull(batch),
-                Rejected::Closed(batch) => SubmitError::Closed(batch),
-            })
     }
 }
 
@@ -497,7 +504,7 @@ impl<F: Files> WriterThread<F> {
             let space = self.log.space();
             self.report_space(space);
 
-            let update_watermark = !self.log.is_watermark_current();
+            let update_watermark = !advanced::is_watermark_current(&self.log);
             let has_idle_work = update_watermark || self.log.preparer.is_preparing();
             // Sleep until there is a batch, or until idle work is due.
             let timeout = if has_idle_work {
@@ -513,7 +520,7 @@ impl<F: Files> WriterThread<F> {
                 WriterTask::Closed => return Ok(()),
                 WriterTask::Batches => self.write(&batches)?,
                 WriterTask::Compact(up_to) => self.compact(up_to)?,
-                WriterTask::RetireSegments => match self.log.retire_segments() {
+                WriterTask::RetireSegments => match advanced::retire_segments(&mut self.log) {
                     Ok(last) => (self.callback)(Completion::Retired { last }),
                     // A full disk must not stop the writer. The owner scrubs the log again later.
                     Err(WriteError::Full { .. }) => {}
@@ -622,7 +629,7 @@ impl<F: Files> WriterThread<F> {
             .iter()
             .all(|batch| batch.use_reserve || batch.records.is_empty())
         {
-            combined.use_reserve();
+            advanced::use_reserve(&mut combined);
         }
 
         let commit_start = Instant::now();

@@ -64,7 +64,7 @@ impl Drop for Tmpfs {
 fn options(background: bool) -> Options {
     let mut options = Options::new("full");
     options.segment_bytes = SEGMENT_BYTES;
-    options.background = background;
+    options.advanced.background = background;
     options
 }
 

@@ -8,6 +8,7 @@ use crate::harness::crash_sweep::fail_each_operation;
 use crate::harness::{
     build, dir, options, random_steps, read_model, segments_of, two_page_segments,
 };
+use raft_log::advanced;
 use raft_log::{Batch, OpenError, Space, WriteError};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
@@ -180,7 +181,9 @@ fn batch_with_use_reserve_gets_only_its_share_of_the_reserve() {
     loop {
         let plain = log.commit(Batch::new().append(record(index, &payload)));
         assert_matches!(plain, Err(WriteError::Full { .. }));
-        match log.commit(Batch::new().append(record(index, &payload)).use_reserve()) {
+        match log.commit(advanced::use_reserve(
+            Batch::new().append(record(index, &payload)),
+        )) {
             Ok(()) => (asked, index) = (asked + 1, index + 1),
             Err(WriteError::Full { .. }) => break,
             Err(error) => panic!("{error}"),
@@ -261,7 +264,7 @@ fn segment_preparation_failure_poisons_the_log() {
         ] {
             let disk = SimDisk::new();
             let mut options = segments_of(16 << 20);
-            options.background = background;
+            options.advanced.background = background;
             let mut log = open_with(&disk, options);
             let mut index = 0;
             let file = if operation == Operation::SyncDir {

@@ -127,7 +127,7 @@ fn peak_memory_does_not_grow_with_the_log_size() {
     // at the same time.
     for (dir, _) in &dirs {
         let mut at_once = options();
-        at_once.background = false;
+        at_once.advanced.background = false;
         drop(Log::open(dir, at_once).unwrap());
     }
     compare("opening", &|dir, _| drop(open(dir)));

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use raft_core::{
-    ClusterId, Config, Effect, Incarnation, MemberId, Membership, NodeId, Raft, Storage,
+    ClusterId, Config, Effect, Incarnation, LogId, MemberId, Membership, NodeId, Raft, Storage,
     conformance,
 };
 use raft_log::storage::{LogStorage, StorageError};
@@ -35,7 +35,14 @@ fn the_format_of_the_storage_is_pinned() {
     };
     let voters = Membership::of_voters([(member, Default::default())]).unwrap();
     let cluster = ClusterId([7; 16]);
-    let opened = Raft::open(Config::new(1), cluster, member, Some(voters), &mut storage);
+    let opened = Raft::open(
+        Config::new(1),
+        cluster,
+        member,
+        Some(voters),
+        &mut storage,
+        LogId::ZERO,
+    );
     let mut raft = opened.unwrap().raft;
     while let Some(effect) = raft.next_effect() {
         if let Effect::Persist(job) = effect {

@@ -1,9 +1,8 @@
 //! The log on the real file system, before and after it is opened again. F-M10.
 
 use crate::common::assert_matches;
-use raft_log::{
-    Batch, InvalidBatch, Log, OpenError, Options, ReadError, Record, WriteError, peek_identity,
-};
+use raft_log::advanced::peek_identity;
+use raft_log::{Batch, InvalidBatch, Log, OpenError, Options, ReadError, Record, WriteError};
 use xtask_process::hermetic_command;
 
 fn options() -> Options {

@@ -49,7 +49,7 @@ proptest! {
     fn log_matches_the_model_on_real_files(steps in steps()) {
         let temporary = tempfile::tempdir().unwrap();
         let mut options = options();
-        options.background = true;
+        options.advanced.background = true;
         let history = run(&OsFiles, temporary.path(), &options, &steps, true);
         prop_assert_eq!(&history.error, &None);
         let checked = check_recovery(&OsFiles, temporary.path(), &options, &history);

@@ -13,6 +13,7 @@ use crate::common::{
 use crate::harness::{dir, options, segments_of};
 use crate::hostile::seal_block;
 use fastrand::Rng;
+use raft_log::advanced;
 use raft_log::salvage::{End, Remains, Salvage};
 use raft_log::{Batch, Corruption, Log, OpenError, RecordId};
 use raft_log_sim::SimDisk;
@@ -74,7 +75,7 @@ impl WrittenLog {
         let mut batch = Batch::new();
         if new_term || rng.bool() {
             self.metadata = format!("term {term}, {}", rng.u32(..)).into();
-            batch.fallback(&fallback).metadata(&self.metadata);
+            advanced::set_fallback(&mut batch, &fallback).metadata(&self.metadata);
         }
         batch.truncate_from(first);
         let payloads: Vec<_> = (first..first + rng.u64(1..4))
@@ -210,7 +211,7 @@ fn random_corruption_is_reported_accurately_and_repaired() {
         }
         let before = contents(disk);
         let Ok(salvage) = salvage(disk) else {
-            assert!(raft_log::peek_identity_with(disk, &dir()).is_err());
+            assert!(raft_log::advanced::peek_identity_with(disk, &dir()).is_err());
             continue;
         };
         assert!(
@@ -249,7 +250,8 @@ fn random_corruption_is_reported_accurately_and_repaired() {
                 .values()
                 .all(|old| after.values().any(|new| new == old))
         );
-        log.commit(Batch::new().remove_corrupt_files()).unwrap();
+        log.commit(advanced::remove_corrupt_files(&mut Batch::new()))
+            .unwrap();
         let is_left = |file: &PathBuf| {
             before.contains_key(file) || file.extension() == Some("damaged".as_ref())
         };
@@ -302,7 +304,7 @@ fn a_power_loss_leaves_a_log_that_is_repaired_or_can_be_repaired_again() {
 /// Three segments with records of 1500 bytes, metadata and a fallback. Returns the last index.
 fn three_segments(disk: &SimDisk) -> u64 {
     let mut log = open(disk);
-    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+    log.commit(advanced::set_fallback(&mut Batch::new(), b"far").metadata(b"vote"))
         .unwrap();
     rotate(&mut log, 2);
     log.last_index()
@@ -355,7 +357,7 @@ fn fallback_metadata_survives_one_lost_superblock_copy_unless_outdated() {
     three_segments(&disk);
     let old = content(&disk, &superblock());
     open(&disk)
-        .commit(Batch::new().fallback(b"farther"))
+        .commit(advanced::set_fallback(&mut Batch::new(), b"farther"))
         .unwrap();
     for copy in [0, 4096] {
         let disk = disk.fork();
@@ -431,7 +433,7 @@ fn scrub_and_inspection_name_every_corrupt_file() {
         flip_bytes(&disk, &segment(2), 1000, 1);
 
         let expected = [superblock(), segment(3), segment(2)];
-        assert_eq!(files(log.reader().scrub(|_| true)), expected);
+        assert_eq!(files(advanced::scrub(&log.reader(), |_| true)), expected);
 
         drop(log);
         let dir = superblock().parent().unwrap().to_owned();
@@ -448,15 +450,15 @@ fn open_log_detects_corrupt_files_and_replaces_them_by_compaction() {
         let disk = SimDisk::new();
         let mut log = open(&disk);
         rotate(&mut log, 2);
-        assert!(log.reader().scrub(|_| true).is_empty());
+        assert!(advanced::scrub(&log.reader(), |_| true).is_empty());
         flip_bytes(&disk, &file, at, 1);
-        let errors = log.reader().scrub(|_| true);
+        let errors = advanced::scrub(&log.reader(), |_| true);
         assert_matches!(&errors[..], [OpenError::Corrupt { file: found, .. }] if *found == file);
 
-        let last = log.retire_segments().unwrap();
+        let last = advanced::retire_segments(&mut log).unwrap();
         append(&mut log, 100).unwrap();
         log.compact(last).unwrap();
-        assert!(log.reader().scrub(|_| true).is_empty());
+        assert!(advanced::scrub(&log.reader(), |_| true).is_empty());
         assert!((1..=3).all(|number| disk.content(&segment(number)).is_none()));
         drop(log);
         assert_eq!(open(&disk).last_index(), last + 1);
@@ -467,7 +469,7 @@ fn open_log_detects_corrupt_files_and_replaces_them_by_compaction() {
 fn opening_restores_a_shortened_superblock_durably() {
     let disk = SimDisk::new();
     drop(open(&disk));
-    let file = dir().join(raft_log::SUPERBLOCK);
+    let file = dir().join(raft_log::advanced::SUPERBLOCK);
     disk.rot(&file, |bytes| bytes.truncate(1000));
     drop(open(&disk));
     let restored = content(&disk, &file);
@@ -504,7 +506,7 @@ fn local_corruption_loses_only_the_affected_records() {
 fn log_end_without_metadata_is_known_only_if_never_repaired() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+    log.commit(advanced::set_fallback(&mut Batch::new(), b"far").metadata(b"vote"))
         .unwrap();
     drop(log);
     for (number, is_known) in [(1, true), (3, false)] {
@@ -578,7 +580,8 @@ fn a_second_repair_keeps_the_snapshot_that_the_first_has_set_aside() {
     assert_eq!(remains.snapshots().len(), 1);
 
     let mut log = open(&disk);
-    log.commit(Batch::new().remove_corrupt_files()).unwrap();
+    log.commit(advanced::remove_corrupt_files(&mut Batch::new()))
+        .unwrap();
     assert_eq!(block(512), None);
 }
 
@@ -609,7 +612,7 @@ fn entries_stay_readable_without_the_superblock_a_header_and_the_right_length() 
 /// replaced with two entries of term 3. Returns the segment and the offset of the first of these.
 fn truncate_across(disk: &SimDisk, borders: u64) -> (PathBuf, usize) {
     let mut log = open(disk);
-    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+    log.commit(advanced::set_fallback(&mut Batch::new(), b"far").metadata(b"vote"))
         .unwrap();
     append(&mut log, 100).unwrap();
     while log.last_index() < 2 || log.counters().rotations < borders {
@@ -668,7 +671,7 @@ fn lost_truncation_record_before_a_new_term_loses_no_entry() {
 /// Two segments. The second has three batches, and two unused pages. Returns where each batch ends.
 fn partly_used_segment(disk: &SimDisk) -> (u64, Vec<usize>) {
     let (mut log, _) = Log::open_with(disk.clone(), &dir(), segments_of(3 * 4096)).unwrap();
-    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+    log.commit(advanced::set_fallback(&mut Batch::new(), b"far").metadata(b"vote"))
         .unwrap();
     rotate(&mut log, 1);
 
@@ -740,7 +743,7 @@ fn log_end_is_unknown_if_the_file_is_cut_right_after_a_batch() {
 /// A log whose last entry has 100 bytes. Returns it, the entry, and the offset at which it ends.
 fn log_with_a_last_entry(disk: &SimDisk) -> (Log<SimDisk>, RecordId, usize) {
     let mut log = open(disk);
-    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+    log.commit(advanced::set_fallback(&mut Batch::new(), b"far").metadata(b"vote"))
         .unwrap();
     append(&mut log, 100).unwrap();
     append(&mut log, 100).unwrap();

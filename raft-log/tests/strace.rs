@@ -23,7 +23,7 @@ fn options() -> Options {
     let mut options = Options::new("strace");
     options.segment_bytes = 4096;
     // One thread, so that the calls have an order.
-    options.background = false;
+    options.advanced.background = false;
     options
 }
 

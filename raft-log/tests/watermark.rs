@@ -7,6 +7,7 @@ use crate::common::{
     after_power_losses, append, assert_matches, content, full_log, job, open, recover, segment,
     spawn_writer, superblock, try_open, used_len, wait_for_watermark,
 };
+use raft_log::advanced;
 use raft_log::writer::WriterOptions;
 use raft_log::{Batch, OpenError, WriteError};
 use raft_log_sim::{Fault, Keep, SimDisk};
@@ -17,21 +18,21 @@ use raft_log_sim::{Fault, Keep, SimDisk};
 fn updating_the_watermark_writes_only_the_superblock() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    assert!(!log.is_watermark_current());
+    assert!(!advanced::is_watermark_current(&log));
     append(&mut log, 10).unwrap();
     let before = content(&disk, &segment(1));
     let operations = disk.operations();
     let syncs = log.counters().syncs;
     log.update_watermark().unwrap();
-    assert!(log.is_watermark_current());
+    assert!(advanced::is_watermark_current(&log));
     log.update_watermark().unwrap();
     assert_eq!(disk.operations() - operations, 2, "a write and a sync");
     assert_eq!(log.counters().syncs - syncs, 1);
     assert_eq!(content(&disk, &segment(1)), before);
     append(&mut log, 10).unwrap();
-    assert!(!log.is_watermark_current());
+    assert!(!advanced::is_watermark_current(&log));
     drop(log);
-    assert!(!recover(&disk).0.is_watermark_current());
+    assert!(!advanced::is_watermark_current(&recover(&disk).0));
 }
 
 /// Every flipped bit of the last batch is reported as corruption if the watermark covers it.

@@ -9,12 +9,12 @@ use crate::common::{
 };
 use crate::harness::segments_of;
 use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer, WriterOptions};
-use raft_log::{InvalidBatch, Log, Options, WriteError};
+use raft_log::{Log, Options, WriteError};
 use raft_log_sim::{Fault, Operation, SimDisk};
 
 fn options() -> Options {
     let mut options = segments_of(1 << 20);
-    options.background = true;
+    options.advanced.background = true;
     options
 }
 
@@ -109,6 +109,40 @@ fn compaction_through_the_writer_survives_reopening() {
     assert_eq!((recovery.first_index, recovery.last_index), (8, 10));
 }
 
+/// Two threads can submit their batches in the opposite order of their indexes.
+#[test]
+fn a_batch_out_of_order_is_returned_and_the_writer_goes_on() {
+    let disk = SimDisk::new();
+    let (writer, _completions) =
+        spawn_writer(open_with(&disk, options()), WriterOptions::default());
+
+    let Err(SubmitError::OutOfOrder {
+        batch: early,
+        expected: 1,
+    }) = writer.submit(batch(2, 1))
+    else {
+        panic!("record 2 was accepted before record 1");
+    };
+    writer.submit(batch(1, 1)).unwrap();
+    writer.submit(early).unwrap();
+    assert_matches!(
+        writer.submit(batch(2, 1)),
+        Err(SubmitError::OutOfOrder { expected: 3, .. })
+    );
+
+    // A truncation decides the next index, even without records.
+    let mut truncation = OwnedBatch::default();
+    truncation.truncate_from = Some(2);
+    writer.submit(truncation).unwrap();
+    assert_matches!(
+        writer.submit(batch(3, 1)),
+        Err(SubmitError::OutOfOrder { expected: 2, .. })
+    );
+
+    writer.close().unwrap();
+    assert_eq!(open_with(&disk, options()).last_index(), 1);
+}
+
 /// An invalid batch ends the writer, and no caller hangs.
 #[test]
 fn an_invalid_batch_ends_the_writer() {
@@ -116,14 +150,16 @@ fn an_invalid_batch_ends_the_writer() {
     let mut limits = WriterOptions::default();
     limits.queue_batches_max = 1;
     let (writer, completions) = spawn(dir.path(), limits);
-    writer.submit(batch(7, 1)).unwrap();
+    let mut invalid = batch(1, 1);
+    invalid.records[0].term = 0;
+    writer.submit(invalid).unwrap();
     // The queue is sometimes full. Waiting callers must return.
-    let rejected = (8..).find_map(|job| writer.submit(batch(job, 1)).err());
-    assert_matches!(rejected, Some(SubmitError::Closed(batch)) if batch.job > 7);
+    let rejected = (2..).find_map(|job| writer.submit(batch(job, 1)).err());
+    assert_matches!(rejected, Some(SubmitError::Closed(batch)) if batch.job > 1);
     assert_matches!(
         completions.recv().unwrap(),
         Completion::Failed {
-            job: Some(7),
+            job: Some(1),
             error: WriteError::Invalid(_)
         }
     );
@@ -146,7 +182,7 @@ fn batches_before_an_invalid_one_are_durable() {
     hold.wait();
     (2..=4).for_each(|job| writer.submit(batch(job, 10)).unwrap());
     let mut wrong = batch(5, 10);
-    wrong.records[0].index = 7;
+    wrong.records[0].term = 0;
     writer.submit(wrong).unwrap();
     writer.submit(batch(6, 10)).unwrap();
     hold.release();
@@ -157,7 +193,7 @@ fn batches_before_an_invalid_one_are_durable() {
         failed,
         Completion::Failed {
             job: Some(5),
-            error: WriteError::Invalid(InvalidBatch::Gap { last: 4, found: 7 })
+            error: WriteError::Invalid(_)
         }
     );
     assert_matches!(

@@ -45,7 +45,7 @@ fn spawn_with(
 ) -> (SimDisk, Writer<SimDisk>, Receiver<Completion>) {
     let disk = SimDisk::new();
     let mut options = options();
-    options.background = background;
+    options.advanced.background = background;
     let mut log = open_with(&disk, options);
     // Waits for the next segment before the disk becomes full.
     while disk.files().len() < 3 || log.space() == Space::Full {

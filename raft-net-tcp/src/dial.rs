@@ -85,30 +85,12 @@ impl Dial {
         self
     }
 
-    /// Runs the handshakes in another runtime, so that they delay nothing in the caller's.
-    #[must_use]
-    pub fn handshakes_in(mut self, runtime: Handle) -> Dial {
-        self.handshake_runtime = Some(runtime);
-        self
-    }
-
     /// Connects to `address`, in the form `host:port` unless the transport has another format.
     ///
     /// # Errors
     /// See [`ConnectError`].
     pub async fn connect(&self, address: &str) -> Result<Link, ConnectError> {
         self.connect_link(address, Duration::ZERO).await
-    }
-
-    /// Like [`connect`](Self::connect), but once the socket is open, waits until the
-    /// `handshake_timeout`. A busy listener queues its handshakes, and a new attempt would only go
-    /// to the end of that queue.
-    ///
-    /// # Errors
-    /// See [`ConnectError`].
-    pub async fn connect_and_wait(&self, address: &str) -> Result<Link, ConnectError> {
-        self.connect_link(address, self.config.handshake_timeout)
-            .await
     }
 
     async fn connect_link(&self, address: &str, extended: Duration) -> Result<Link, ConnectError> {
@@ -277,6 +259,24 @@ impl Dial {
         tokio::spawn(task.linger());
         Err(handshake_error(reason))
     }
+}
+
+/// Like [`Dial::connect`], but once the socket is open, waits until the
+/// `handshake_timeout`. A busy listener queues its handshakes, and a new attempt would only go
+/// to the end of that queue.
+///
+/// # Errors
+/// See [`ConnectError`].
+pub async fn connect_and_wait(dial: &Dial, address: &str) -> Result<Link, ConnectError> {
+    dial.connect_link(address, dial.config.handshake_timeout)
+        .await
+}
+
+/// Lets a dialer run its handshakes in another runtime, so that they delay nothing in the caller's.
+#[must_use]
+pub fn handshakes_in(mut dial: Dial, runtime: Handle) -> Dial {
+    dial.handshake_runtime = Some(runtime);
+    dial
 }
 
 /// Opens a TCP connection to `host:port`, and resolves the host name if necessary.

@@ -23,7 +23,7 @@ use crate::transport::Security;
 const INBOX_FRAMES_MAX: usize = 256;
 
 /// Receives the frames of all connections of a [`Listener`]. Dropping it closes the listener and
-/// these connections.
+/// these connections. Before the process exits, [`close`](Self::close) it instead.
 ///
 /// All connections have the same priority, so a frame of a node may wait for one frame of each
 /// client. To prefer some connections, or to learn when one ends, use [`Listener::accept`] instead.
@@ -93,6 +93,14 @@ impl Inbox {
         }
         frames
     }
+
+    /// Closes the listener and its connections, and waits until all replies are sent. Frames that
+    /// the caller has not taken get no reply. If a client does not read its replies, the wait ends
+    /// with that connection's timeouts.
+    pub async fn close(mut self) {
+        self.frames.close();
+        let _ = (&mut self.accept_task).await;
+    }
 }
 
 /// Yields the frames one by one.
@@ -155,8 +163,12 @@ async fn accept_loop(mut listener: Listener, inbox: mpsc::Sender<Incoming>) {
             }
             // The set keeps an ended task until it is joined.
             Some(_) = connections.join_next() => {}
+            () = inbox.closed() => break,
         }
     }
+
+    listener.close().await;
+    while connections.join_next().await.is_some() {}
 }
 
 async fn forward_frames(mut link: Link, inbox: mpsc::Sender<Incoming>) {
@@ -166,13 +178,20 @@ async fn forward_frames(mut link: Link, inbox: mpsc::Sender<Incoming>) {
         sender: link.sender,
     });
 
-    while let Ok(frame) = link.receiver.recv().await {
-        // A client that does not read its replies must not fill the memory with more of them.
-        origin.sender.send_queue.wait_until_below_limits().await;
+    let forward = async {
+        while let Ok(frame) = link.receiver.recv().await {
+            // A client that does not read its replies must not fill the memory with more of them.
+            origin.sender.send_queue.wait_until_below_limits().await;
 
-        let origin = origin.clone();
-        if inbox.send(Incoming { frame, origin }).await.is_err() {
-            return;
+            let origin = origin.clone();
+            if inbox.send(Incoming { frame, origin }).await.is_err() {
+                return;
+            }
         }
+    };
+    tokio::select! {
+        () = forward => {}
+        () = inbox.closed() => {}
     }
+    link.receiver.close().await;
 }

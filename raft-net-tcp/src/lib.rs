@@ -12,6 +12,7 @@
 //! - `raft-core/durable-counter/README.md`
 #![warn(missing_debug_implementations)]
 
+pub mod advanced;
 mod client;
 mod codec;
 mod config;
@@ -46,24 +47,18 @@ mod tunnel;
 
 pub use client::Client;
 pub use config::{Backoff, NetworkConfig, NetworkConfigError, RoleConfig};
-pub use connection::{Connection, Event};
 pub use dial::Dial;
 pub use error::{BindError, CloseReason, ConnectError, NotSent, RequestError, SendError};
 pub use frame::{Body, Frame, HEADER_BYTES, KIND_MAX};
 pub use handshake::{
-    APPLICATION_BYTES_MAX, AdmitAll, BadHello, Hello, Local, OtherProtocol, PREAMBLE, Policy,
+    APPLICATION_BYTES_MAX, AdmitAll, BadHello, Hello, Local, OtherProtocol, Policy,
     ProcessIdentity, Role, UNKNOWN_CLUSTER, Versions,
 };
 pub use inbox::{Inbox, Incoming};
 pub use link::{Link, Receiver, Sender};
-pub use listener::{Listener, ListenerStats};
-pub use only_tls::OnlyTls;
+pub use listener::Listener;
 pub use peer::{Peer, PeerError, PeerInfo, PeerStatus};
 pub use refusal::Refusal;
 pub use send_queue::Overflow;
-pub use socket::Socket;
-pub use transport::{
-    ANY_NODE, Certificate, Plain, Secured, Security, Stream, Transport, is_user_name, node_name,
-    user_name,
-};
+pub use transport::{Certificate, Plain, Security, Transport};
 pub use tunnel::{Remote, Tunnel, Tunnels};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
+use tokio::task::JoinHandle;
 use tracing::debug;
 
 use crate::config::RoleConfig;
@@ -110,6 +111,8 @@ pub struct Receiver {
     send_queue: Arc<SendQueue>,
     /// Received frames that are buffered for the next calls of [`Receiver::recv`].
     buffered_frames: VecDeque<Frame>,
+    /// The task of the connection. It ends when the socket is closed.
+    task: JoinHandle<()>,
 }
 
 impl Receiver {
@@ -147,6 +150,14 @@ impl Receiver {
     /// frames to receive.
     pub fn close_reason(&self) -> Option<CloseReason> {
         self.receive_queue.close_reason()
+    }
+
+    /// Closes the connection, as dropping does, and waits until the queued frames are sent. Call
+    /// this before the process exits, or they may be lost. If the other side does not read them,
+    /// the wait ends with the connection's timeouts.
+    pub async fn close(mut self) {
+        self.send_queue.close();
+        let _ = (&mut self.task).await;
     }
 }
 
@@ -218,28 +229,15 @@ pub(crate) fn spawn(
     send_queue.set_body_bytes_max(negotiated.send_bytes_max);
 
     let version = negotiated.version;
-    let link = Link {
-        version,
-        remote,
-        security,
-        sender: Sender::new(send_queue.clone()),
-        receiver: Receiver {
-            receive_queue: receive_queue.clone(),
-            send_queue: send_queue.clone(),
-            buffered_frames: VecDeque::new(),
-        },
-        hello,
-    };
-
-    let identity = link.hello.identity;
-    let role = link.hello.role;
+    let identity = hello.identity;
+    let role = hello.role;
     debug!(%remote, %role, who = %identity, version, "connected");
 
     let guard = CloseQueuesOnDrop {
-        send_queue,
-        receive_queue,
+        send_queue: send_queue.clone(),
+        receive_queue: receive_queue.clone(),
     };
-    tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         let mut replaced = pin!(replaced);
         let delivery = FrameDestination::Queue(guard.receive_queue.clone());
         let reason = tokio::select! {
@@ -261,5 +259,18 @@ pub(crate) fn spawn(
             }
         }
     });
-    link
+
+    Link {
+        hello,
+        version,
+        remote,
+        security,
+        sender: Sender::new(send_queue.clone()),
+        receiver: Receiver {
+            receive_queue,
+            send_queue,
+            buffered_frames: VecDeque::new(),
+            task,
+        },
+    }
 }

@@ -12,7 +12,6 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -68,18 +67,6 @@ pub struct Listener {
     accept_task: JoinHandle<()>,
 }
 
-/// The handshake counters of a listener.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ListenerStats {
-    /// The number of successful handshakes.
-    pub accepted: u64,
-    /// The number of refused connections and failed handshakes.
-    pub refused: u64,
-    /// The number of handshakes that were aborted because too many were pending.
-    pub displaced: u64,
-}
-
 /// A connection that has completed its handshake, with its slot in the quota.
 type AcceptedConnection = (EstablishedConnection, Slot);
 
@@ -103,9 +90,6 @@ struct Acceptor {
     pending_handshakes: Mutex<BTreeMap<u64, PendingHandshake>>,
     /// Notified when a handshake ends.
     handshake_slot_freed: Notify,
-    accepted: AtomicU64,
-    refused: AtomicU64,
-    displaced: AtomicU64,
     refusal_log_window: Mutex<RefusalLogWindow>,
 }
 
@@ -145,7 +129,6 @@ impl Acceptor {
                     if let Some(silent) = pending.remove(&id) {
                         silent.task.abort();
                     }
-                    self.displaced.fetch_add(1, Ordering::Relaxed);
                     debug!("too many handshakes are pending; dropped the longest idle one");
                     return;
                 }
@@ -160,11 +143,9 @@ impl Acceptor {
         }
     }
 
-    /// Counts and logs a refused connection. Logging is rate-limited, so that repeated attempts do
+    /// Logs a refused connection. Logging is rate-limited, so that repeated attempts do
     /// not fill the disk.
     fn record_refusal(&self, remote: SocketAddr, reason: &CloseReason) {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-
         // An early close is normal: gRPC clients try several nodes at once, and port scanners also
         // disconnect.
         if *reason == CloseReason::Ended {
@@ -297,9 +278,6 @@ impl Listener {
             http_sender,
             pending_handshakes: Mutex::default(),
             handshake_slot_freed: Notify::new(),
-            accepted: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
-            displaced: AtomicU64::new(0),
             refusal_log_window: Mutex::default(),
         });
 
@@ -347,15 +325,6 @@ impl Listener {
     /// The address of the socket. Use it to learn the port after binding port 0.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
-    }
-
-    /// The handshake counters since the listener was created.
-    pub fn stats(&self) -> ListenerStats {
-        ListenerStats {
-            accepted: self.acceptor.accepted.load(Ordering::Relaxed),
-            refused: self.acceptor.refused.load(Ordering::Relaxed),
-            displaced: self.acceptor.displaced.load(Ordering::Relaxed),
-        }
     }
 }
 
@@ -550,7 +519,6 @@ async fn exchange_hellos(
 
             // The handshake is no longer pending, so a new connection cannot displace it.
             acceptor.remove_pending_handshake(id);
-            acceptor.accepted.fetch_add(1, Ordering::Relaxed);
 
             let opened = EstablishedConnection {
                 task,

@@ -204,13 +204,6 @@ impl Peer {
         });
     }
 
-    /// Seeds the DNS cache with an earlier address of the node's host name, such as
-    /// [`PeerInfo::remote`] from before a restart. This process uses it until a lookup of that name
-    /// succeeds.
-    pub fn seed_name_cache(&self, resolved: SocketAddr) {
-        DNS_CACHE.seed(&self.address.borrow(), resolved);
-    }
-
     /// Subscribes to the status of the main connection.
     pub fn status(&self) -> watch::Receiver<PeerStatus> {
         self.status.clone()
@@ -240,6 +233,13 @@ impl Peer {
     pub fn dropped_frames(&self) -> u64 {
         self.queue.dropped_frames() + self.bulk_queue.dropped_frames()
     }
+}
+
+/// Seeds the DNS cache with an earlier address of a peer's host name, such as
+/// [`PeerInfo::remote`] from before a restart. This process uses it until a lookup of that name
+/// succeeds.
+pub fn seed_name_cache(peer: &Peer, resolved: SocketAddr) {
+    DNS_CACHE.seed(&peer.address.borrow(), resolved);
 }
 
 impl Drop for Peer {

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use allocation_counter::measure;
 use bytes::{Bytes, BytesMut};
-use raft_net_tcp::{
-    CloseReason, Connection, Event, Local, NetworkConfig, PREAMBLE, ProcessIdentity, Role, Versions,
-};
+use raft_net_tcp::advanced::{Connection, Event, PREAMBLE};
+use raft_net_tcp::{CloseReason, Local, NetworkConfig, ProcessIdentity, Role, Versions};
 
 const NOW: Duration = Duration::ZERO;
 

@@ -7,9 +7,10 @@ use crate::common::{
     address, dial, echo_client, listen, local, network_with_long_timeouts, with_timeout,
 };
 use futures_util::StreamExt;
+use raft_net_tcp::advanced::Connection;
 use raft_net_tcp::{
-    Client, CloseReason, Connection, Dial, Inbox, Link, NetworkConfig, NotSent, Refusal,
-    RequestError, Role, SendError,
+    Client, CloseReason, Dial, Inbox, Link, NetworkConfig, NotSent, Refusal, RequestError, Role,
+    SendError,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

@@ -1,7 +1,8 @@
 //! Streams of bytes that are split anywhere, corrupt or arbitrary, on connections without sockets.
 
 use proptest::prelude::*;
-use raft_net_tcp::{Body, CloseReason, Connection, Event, Frame};
+use raft_net_tcp::advanced::{Connection, Event};
+use raft_net_tcp::{Body, CloseReason, Frame};
 
 use crate::sans_io_connection::{
     START, acceptor, dialer, encode_frame, local, ms, open_pair, take_events, take_output,
@@ -162,7 +163,7 @@ proptest! {
         kind in prop_oneof![Just(0xF0u8), Just(0xF1), 0xE0..=0xFFu8],
         body in prop::collection::vec(any::<u8>(), 0..200),
     ) {
-        let stream = [&raft_net_tcp::PREAMBLE[..], &encode_frame(kind, &body)].concat();
+        let stream = [&raft_net_tcp::advanced::PREAMBLE[..], &encode_frame(kind, &body)].concat();
         let (mut open, _) = open_pair();
         open.receive(&stream[8..], START);
         for mut connection in [acceptor(), dialer()] {

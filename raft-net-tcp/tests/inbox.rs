@@ -2,6 +2,7 @@
 
 use futures_util::future::{join, join_all};
 use raft_net_tcp::{Client, Inbox, Link, NetworkConfig, Role};
+use tokio::runtime::Builder;
 
 use crate::common::{address, dial, listen, network_with_long_timeouts, with_timeout};
 
@@ -114,4 +115,32 @@ async fn client_that_does_not_read_is_paused_without_delaying_other_clients() {
         with_timeout(links[0].receiver.recv()).await.unwrap();
     }
     assert_eq!(with_timeout(inbox.recv_many()).await[0].frame.body, "slow");
+}
+
+/// The server's runtime ends right after `close`, as it does when `main` returns.
+#[test]
+fn replies_arrive_although_the_server_exits_after_closing_its_inbox() {
+    let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
+    let reply = vec![7; 1 << 20];
+    let server = runtime();
+    let listener = server.block_on(listen(1, network_with_long_timeouts()));
+    let address = address(&listener);
+
+    let client = std::thread::spawn(move || {
+        runtime().block_on(async {
+            let client = Client::connect(&address, &dial(Role::Client))
+                .await
+                .unwrap();
+            client.request(1, "stop").await
+        })
+    });
+    server.block_on(async {
+        let mut inbox = Inbox::new(listener);
+        let requests = with_timeout(inbox.recv_many()).await;
+        requests[0].reply(1, reply.clone()).unwrap();
+        with_timeout(inbox.close()).await;
+    });
+    drop(server);
+
+    assert!(client.join().unwrap().unwrap().body == reply);
 }

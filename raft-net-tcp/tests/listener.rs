@@ -11,9 +11,10 @@ use crate::common::{
     listen_on, local, network_with_long_timeouts, pause_clock_during_stalls, read_to_end,
     wait_until, with_timeout,
 };
+use raft_net_tcp::advanced::{Secured, Socket};
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Dial, Hello, Link, Listener, Local, Plain, Policy,
-    ProcessIdentity, Refusal, Role, Secured, Socket, Transport, Versions,
+    ProcessIdentity, Refusal, Role, Transport, Versions,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -167,7 +168,6 @@ async fn dial_fails_if_another_node_listens_at_the_address() {
             listener.local_addr()
         )
     );
-    wait_until(|| listener.stats().refused > 0).await;
 }
 
 /// Lets no other process replace the one that is connected.
@@ -322,7 +322,6 @@ async fn listener_closes_connections_beyond_the_socket_limit() {
     let connect = async || dial(Role::Client).connect(&address(&listener)).await;
 
     with_timeout(connect()).await.unwrap_err();
-    assert_eq!(listener.stats().refused, 1);
     assert_delivers(&mut bystander).await;
 
     drop(last);
@@ -420,8 +419,8 @@ async fn many_idle_connections_do_not_keep_a_peer_out() {
     }
     let (_near, far) = connect_pair(&mut listener, Role::Peer).await;
     assert_eq!(far.hello.role, Role::Peer);
-    let stats = listener.stats();
-    assert!(stats.displaced as usize >= idle.len() - 64, "{stats:?}");
+    // The connection that was silent for longest has made room.
+    assert!(read_to_end(&mut idle[0]).await.is_empty());
 }
 
 /// Tells that a handshake has begun, and blocks its thread until it may go on.
@@ -550,7 +549,7 @@ async fn slow_loris_does_not_extend_the_handshake_deadline() {
         .into_split();
     // Each pause is shorter than the deadline, and all together are much longer.
     let dripping = tokio::spawn(async move {
-        for byte in raft_net_tcp::PREAMBLE.iter() {
+        for byte in raft_net_tcp::advanced::PREAMBLE.iter() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let _ = write.write_all(&[*byte]).await;
         }
@@ -560,7 +559,6 @@ async fn slow_loris_does_not_extend_the_handshake_deadline() {
     let mut rest = Vec::new();
     let _ = with_timeout(tokio::io::AsyncReadExt::read_to_end(&mut read, &mut rest)).await;
     assert!(!dripping.is_finished(), "the bytes extended the deadline");
-    assert_eq!(listener.stats().refused, 1);
     assert_delivers(&mut bystander).await;
     let _ = dripping.await;
 }
@@ -574,7 +572,6 @@ async fn other_protocols_do_not_disturb_the_listener() {
         stream.shutdown().await.unwrap();
         assert!(read_to_end(&mut stream).await.is_empty());
     }
-    wait_until(|| listener.stats().refused >= 3).await;
     let _ = connect_pair(&mut listener, Role::Client).await;
 }
 
@@ -612,7 +609,6 @@ async fn listener_passes_http_connections_to_the_http_channel() {
     // These two are neither HTTP nor frames, so they are closed.
     assert!(read_to_end(&mut other).await.is_empty());
     assert!(read_to_end(&mut silent).await.is_empty());
-    assert_eq!(listener.stats().refused, 2);
 }
 
 /// The error of the dialer names the protocol of the server.
@@ -648,7 +644,7 @@ async fn a_half_open_connection_is_closed() {
     config.peer.ping_interval = Duration::from_millis(50);
     let mut listener = listen(1, config.clone()).await;
     let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
-    let mut machine = raft_net_tcp::Connection::dial(
+    let mut machine = raft_net_tcp::advanced::Connection::dial(
         Arc::new(config),
         Role::Peer,
         &local(9)(),

@@ -9,9 +9,10 @@ use crate::common::{
     address, dial_node, listen, listen_on, local, network_with_long_timeouts,
     pause_clock_during_stalls, spawn_peer, wait_for_status, with_timeout,
 };
+use raft_net_tcp::advanced::{Secured, Socket};
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Dial, Link, Peer, PeerError, PeerStatus, Plain, Refusal,
-    Role, Secured, Security, SendError, Socket, Transport,
+    Role, Security, SendError, Transport,
 };
 use tokio::sync::Notify;
 use xtask_testing::free_ports;
@@ -105,7 +106,6 @@ async fn peer_sends_nothing_to_the_wrong_node_at_its_address() {
             reason: CloseReason::Remote(refusal)
         }))
     );
-    assert_eq!(wrong.stats().accepted, 0);
 
     let mut right = listen(2, network_with_long_timeouts()).await;
     peer.set_address(address(&right));
@@ -261,7 +261,8 @@ async fn a_handshake_may_take_longer_than_the_connect_timeout() {
 async fn complete_handshake(stream: &mut tokio::net::TcpStream) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let now = Duration::ZERO;
-    let mut machine = raft_net_tcp::Connection::accept(network_with_long_timeouts().into(), now);
+    let mut machine =
+        raft_net_tcp::advanced::Connection::accept(network_with_long_timeouts().into(), now);
     while machine.next_event().is_none() {
         let mut bytes = [0; 1024];
         let count = with_timeout(stream.read(&mut bytes)).await.unwrap();

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_net_tcp::advanced::{Connection, Event};
 use raft_net_tcp::{
-    AdmitAll, BadHello, CloseReason, Connection, Event, Hello, Local, NetworkConfig, OtherProtocol,
-    Policy, ProcessIdentity, Refusal, Role, SendError, Versions,
+    AdmitAll, BadHello, CloseReason, Hello, Local, NetworkConfig, OtherProtocol, Policy,
+    ProcessIdentity, Refusal, Role, SendError, Versions,
 };
 
 pub(crate) const START: Duration = Duration::from_secs(100);
@@ -97,7 +98,10 @@ pub(crate) fn open_pair() -> (Connection, Connection) {
 /// An acceptor that has received the preamble and this frame.
 fn acceptor_after(frame: &[u8]) -> Connection {
     let mut connection = acceptor();
-    connection.receive(&[&raft_net_tcp::PREAMBLE[..], frame].concat(), START);
+    connection.receive(
+        &[&raft_net_tcp::advanced::PREAMBLE[..], frame].concat(),
+        START,
+    );
     connection
 }
 

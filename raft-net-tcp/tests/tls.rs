@@ -10,10 +10,11 @@ use crate::common::{
     dial, dial_node, expect_handshake_failure, local, network_with_long_timeouts,
     pause_clock_during_stalls, read_to_end, spawn_echo_server, wait_for_status, with_timeout,
 };
+use raft_net_tcp::advanced::{Secured, Socket};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Hello, Link, Listener, Local, NetworkConfig, Overflow,
-    Peer, Plain, Policy, Refusal, Role, Secured, Socket, Transport,
+    Peer, Plain, Policy, Refusal, Role, Transport,
 };
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

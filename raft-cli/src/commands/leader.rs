@@ -1,6 +1,7 @@
 //! The `leader` command: shows the leader, or transfers leadership.
 
 use clap::{Args, Subcommand};
+use raft_kv_client::advanced;
 use raft_kv_client::raw::{Member, Overview};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -104,7 +105,7 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
 
         let is_late = Instant::now() + RETRY_INTERVAL >= context.deadline;
         // Give up at the deadline, or at once if the cluster has rejected this client permanently.
-        if is_late || context.client().permanent_failure().is_some() {
+        if is_late || advanced::permanent_failure(&context.client()).is_some() {
             return Err(no_leader_failure(&overview));
         }
 

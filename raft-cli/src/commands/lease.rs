@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use raft_kv_client::advanced;
 use raft_kv_client::api::{LeaseId, LeaseInfo, Rejection};
 use raft_kv_client::{Cause, Client, Lease, LeaseError, WriteError, WriteRejection};
 use serde_json::{Value, json};
@@ -128,7 +129,7 @@ async fn renew_until_ended(
         let ttl = *renewed.borrow();
         // Wake up early if the client stops: the next renewal may be days away, and the lease does
         // not outlive its cluster.
-        let _ = tokio::time::timeout(ttl / 3, client.wait_for_permanent_failure()).await;
+        let _ = tokio::time::timeout(ttl / 3, advanced::wait_for_permanent_failure(&client)).await;
 
         // Limit each renewal to a third of the TTL, so that a hanging one leaves time for a retry.
         let client = client.timeout(timeout.min(ttl / 3));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use raft_kv_api::{Advisor, KvStatus, Problem, bytes_text, counted};
 use raft_kv_client::EndpointState;
+use raft_kv_client::advanced;
 use raft_kv_client::raw::{self, Member, Overview};
 use raft_kv_command_line::advice;
 use raft_node_client::{Column, member_cell, member_row};
@@ -95,7 +96,7 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         output.flush()?;
 
         // Stop refreshing if the client has given up on this cluster for good.
-        if let Some(cause) = context.client().permanent_failure() {
+        if let Some(cause) = advanced::permanent_failure(&context.client()) {
             return Err(Failure::unavailable(&cause.into()).without_json_error());
         }
         sleep_until(started + REFRESH_INTERVAL).await;

@@ -1,194 +1,237 @@
 //! A node of a replicated counter. README.md says how to run it.
 
+mod network;
+
 use std::collections::HashMap;
+use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
+use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use postcard::{from_bytes, to_stdvec};
 use raft_core::*;
 use raft_log::storage::LogStorage;
-use raft_net_tcp::{
-    AdmitAll, Dial, Inbox, Incoming, Listener, Local, NetworkConfig, Overflow, Peer,
-    ProcessIdentity, Role, Versions,
-};
+use raft_net_tcp::{Inbox, Incoming};
 use tokio::time::timeout;
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
-/// The members of the cluster, with their addresses.
-type Members = HashMap<MemberId, String>;
+use crate::network::{ENVELOPE, Network};
 
-const USAGE: &str = "usage: counter DIRECTORY NODE [MEMBER=ADDRESS]...";
-const NOT_A_MEMBER: &str = "this directory is not in the list of members";
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const USAGE: &str = "usage: counter DIRECTORY NODE [ADDRESS | MEMBER=ADDRESS...]";
+const REQUESTS: &str = "send a number, `get`, `members`, `add MEMBER=ADDRESS` or `remove MEMBER`";
 const CLUSTER: ClusterId = ClusterId(*b"example counter.");
 const TICK: Duration = Duration::from_millis(10);
-
-// The kinds of frames. Clients send and receive text.
+/// This file exists if the node has stopped because of a second history.
+const FORK_FILE: &str = "forked";
+/// The kind of the frames of clients.
 const TEXT: u8 = 1;
-const ENVELOPE: u8 = 2;
 
 struct Node {
     raft: Raft,
+    dir: PathBuf,
     storage: LogStorage,
-    /// This file exists if the node has stopped because of a second history.
-    fork_file: PathBuf,
-    peers: HashMap<NodeId, Peer>,
+    network: Network,
     /// The state machine.
     total: u64,
-    proposed: HashMap<ProposalId, Incoming>,
-    committed: HashMap<LogId, Incoming>,
-    reads: HashMap<ReadId, Incoming>,
+    clients: HashMap<Awaited, Incoming>,
+    is_removed: bool,
+}
+
+/// What a client's request waits for.
+#[derive(PartialEq, Eq, Hash)]
+enum Awaited {
+    Apply(LogId),
+    Read(ReadId),
+    Change(ProposalId),
 }
 
 #[tokio::main]
-async fn main() -> Result<()> {
-    let mut args = std::env::args().skip(1);
-    let dir = args.next().ok_or(USAGE)?;
-    let node = NodeId(args.next().ok_or(USAGE)?.parse()?);
-    let mut members = HashMap::new();
-    for arg in args {
-        let (member, address) = arg.split_once('=').ok_or(USAGE)?;
-        members.insert(member.parse::<MemberId>()?, address.to_owned());
+async fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if let Err(error) = start(&arguments).await {
+        eprintln!("{error}");
+        return ExitCode::FAILURE;
     }
+    ExitCode::SUCCESS
+}
 
-    let fork_file = Path::new(&dir).join("forked");
-    if fork_file.exists() {
-        return Err(std::fs::read_to_string(fork_file)?.into());
+async fn start(arguments: &[String]) -> Result<()> {
+    let [dir, node, addresses @ ..] = arguments else {
+        return Err(USAGE.into());
+    };
+    let node = NodeId(node.parse().map_err(|_| USAGE)?);
+    let dir = Path::new(dir);
+    if dir.join(FORK_FILE).exists() {
+        return Err(fs::read_to_string(dir.join(FORK_FILE))?.into());
     }
 
     let mut options = raft_log::Options::new("counter");
     // Far less than the default, because the commands of a counter are tiny.
     options.segment_bytes = 1 << 20;
-    let (mut storage, incarnation) = LogStorage::open(&dir, options)?;
-    let member = MemberId { node, incarnation };
-    println!("{member}");
-    if members.is_empty() {
-        return Ok(());
-    }
+    let (mut storage, incarnation) = LogStorage::open(dir, options)?;
+    let me = MemberId { node, incarnation };
+    println!("{me}");
 
-    let (peers, mut inbox) = connect(member, &members).await?;
-    let voters = Membership::of_voters(members.keys().map(|&id| (id, Default::default())))?;
-    let Opened { raft, state } = Raft::open(config(), CLUSTER, member, Some(voters), &mut storage)?;
-    let mut node = Node {
-        raft,
-        total: state.map_or(Ok(0), |state| from_bytes(&state))?,
-        storage,
-        fork_file,
-        peers,
-        proposed: HashMap::new(),
-        committed: HashMap::new(),
-        reads: HashMap::new(),
+    let (address, voters) = match addresses {
+        [] => return Ok(()),
+        // Without initial members, a new node waits until the leader adds it.
+        [address] if !address.contains('=') => (address.as_str(), None),
+        list => {
+            let members = list.iter().map(|member| parse_member(member));
+            let members = members.collect::<Result<HashMap<_, _>>>()?;
+            let address = *members
+                .get(&me)
+                .ok_or("this directory is not in the list of members")?;
+            let voters = members
+                .into_iter()
+                .map(|(id, address)| (id, address.to_owned().into()));
+            (address, Some(Membership::of_voters(voters)?))
+        }
     };
+    let (network, inbox) = Network::listen(me, address).await?;
 
-    let mut ticked_at = Instant::now();
-    loop {
-        // All requests that have arrived share one write to the disk.
-        for incoming in timeout(TICK, inbox.recv_many()).await.unwrap_or_default() {
-            match incoming.frame.kind {
-                ENVELOPE => node.receive(&incoming.frame.body)?,
-                _ => node.serve(incoming)?,
-            }
-        }
-
-        if ticked_at.elapsed() >= TICK {
-            ticked_at = Instant::now();
-            node.raft.tick(1);
-        }
-        while let Some(effect) = node.raft.next_effect() {
-            node.handle_effect(effect)?;
-        }
-    }
+    // The total is in memory, so it starts without any entry.
+    let applied = LogId::ZERO;
+    let Opened { raft, state } = Raft::open(config(), CLUSTER, me, voters, &mut storage, applied)?;
+    let node = Node {
+        raft,
+        dir: dir.to_owned(),
+        storage,
+        network,
+        total: state.map_or(Ok(0), |state| from_bytes(&state))?,
+        clients: HashMap::new(),
+        is_removed: false,
+    };
+    node.run(inbox).await
 }
 
-/// Connects to the other members, and listens to them and to clients.
-async fn connect(me: MemberId, members: &Members) -> Result<(HashMap<NodeId, Peer>, Inbox)> {
-    // The node id is enough here, because the core checks the sender of each envelope.
-    let mut local = Local::new(Versions::only(1), ProcessIdentity::default());
-    local.identity.node = me.node.0;
-    let local = move || local.clone();
+fn parse_member(text: &str) -> Result<(MemberId, &str)> {
+    let (member, address) = text.split_once('=').ok_or("expected MEMBER=ADDRESS")?;
+    Ok((member.parse()?, address))
+}
 
-    let dial = Dial::new(NetworkConfig::default(), Role::Peer, local.clone());
-    let mut peers = HashMap::new();
-    for (member, address) in members.iter().filter(|(member, _)| **member != me) {
-        let peer = Peer::spawn(address, dial.clone(), Overflow::DropOldest, me.node.0)?;
-        peers.insert(member.node, peer);
-    }
-
-    let address = members.get(&me).ok_or(NOT_A_MEMBER)?;
-    let listener = Listener::bind(address, NetworkConfig::default(), local, AdmitAll).await?;
-    Ok((peers, Inbox::new(listener)))
+fn random() -> u64 {
+    RandomState::new().hash_one("seed")
 }
 
 fn config() -> Config {
-    let mut config = Config::new(RandomState::new().hash_one("seed"));
+    let mut config = Config::new(random());
     // Far less than the defaults, so that you see snapshots soon.
-    let mut policy = SnapshotPolicy::new();
+    let policy = config.snapshots.insert(SnapshotPolicy::new());
     policy.entries_max = 100;
     policy.retained_entries = 10;
-    config.snapshots = Some(policy);
     config
 }
 
 impl Node {
-    /// Handles the text of a client: a number to add, or `get`.
-    fn serve(&mut self, request: Incoming) -> Result<()> {
-        let text = String::from_utf8_lossy(&request.frame.body);
-        if text == "get" {
-            match self.raft.read() {
-                Ok(id) => {
-                    self.reads.insert(id, request);
+    /// Runs until the node is removed. A removed leader first transfers its leadership.
+    async fn run(mut self, mut inbox: Inbox) -> Result<()> {
+        let mut ticked_at = Instant::now();
+        while !self.is_removed || self.raft.role() == RoleName::Leader {
+            // All requests that have arrived share one write to the disk.
+            for incoming in timeout(TICK, inbox.recv_many()).await.unwrap_or_default() {
+                if incoming.frame.kind == ENVELOPE {
+                    self.receive(&incoming)?;
+                } else {
+                    self.serve(incoming);
                 }
-                Err(error) => reply(Some(request), format!("refused: {error}")),
             }
-        } else if let Ok(amount) = text.parse::<u64>() {
-            match self.raft.propose(vec![to_stdvec(&amount)?.into()]) {
-                Ok(ids) => {
-                    self.proposed.insert(ids.first, request);
-                }
-                Err(error) => reply(Some(request), format!("refused: {error}")),
+
+            if ticked_at.elapsed() >= TICK {
+                ticked_at = Instant::now();
+                self.raft.tick(1);
             }
-        } else {
-            reply(Some(request), "refused: send a number to add, or `get`");
+            while let Some(effect) = self.raft.next_effect() {
+                self.handle_effect(effect)?;
+            }
         }
+
+        inbox.close().await;
         Ok(())
     }
 
+    fn serve(&mut self, client: Incoming) {
+        let text = String::from_utf8_lossy(&client.frame.body);
+        if text == "members" {
+            return reply(&client, describe(self.raft.membership()));
+        }
+
+        match self.begin_request(&text) {
+            Ok(awaited) => {
+                self.clients.insert(awaited, client);
+            }
+            Err(error) => reply(&client, format!("rejected: {error}")),
+        }
+    }
+
+    /// Sends a reply, if a client of this node waits for it.
+    fn finish(&mut self, awaited: Awaited, text: impl ToString) {
+        if let Some(client) = self.clients.remove(&awaited) {
+            reply(&client, text.to_string());
+        }
+    }
+
+    fn begin_request(&mut self, text: &str) -> Result<Awaited> {
+        match text.split_once(' ').unwrap_or((text, "")) {
+            ("get", "") => Ok(Awaited::Read(self.raft.read()?)),
+            ("add", member) => {
+                // The leader makes the node a voter when it has caught up.
+                let (member, address) = parse_member(member)?;
+                let address = address.to_owned().into();
+                self.change(ChangeStep::add(member, address, MemberRole::Promotable))
+            }
+            ("remove", member) => self.change(ChangeStep::Remove(member.parse()?)),
+            _ => {
+                let amount: u64 = text.parse().map_err(|_| REQUESTS)?;
+                let ids = self.raft.propose(vec![to_stdvec(&amount)?.into()])?;
+                Ok(Awaited::Apply(ids.first.entry))
+            }
+        }
+    }
+
+    fn change(&mut self, step: ChangeStep) -> Result<Awaited> {
+        let based_on = self.raft.status().membership_at;
+        let id = self
+            .raft
+            .change_membership(MembershipChange::of(step), based_on)?;
+        Ok(Awaited::Change(id))
+    }
+
     /// Handles an envelope of another node. A snapshot comes with its state.
-    fn receive(&mut self, body: &[u8]) -> Result<()> {
-        let Ok((envelope, total)) = from_bytes::<(Envelope, Option<u64>)>(body) else {
+    fn receive(&mut self, incoming: &Incoming) -> Result<()> {
+        let Ok((envelope, total)) = from_bytes::<(Envelope, Option<u64>)>(&incoming.frame.body)
+        else {
             return Ok(());
         };
+        let sender = envelope.from.member;
+        let snapshot = match (&envelope.message, total) {
+            (Message::InstallSnapshot { snapshot, .. }, Some(total)) => {
+                Some((snapshot.clone(), total))
+            }
+            (Message::InstallSnapshot { .. }, None) => return Ok(()),
+            _ => None,
+        };
 
-        if let Err(error) = self.raft.receive(envelope.clone()) {
+        if let Err(error) = self.raft.receive(envelope) {
             eprintln!("rejected an envelope: {error}");
-        } else if let Message::InstallSnapshot { snapshot, .. } = envelope.message {
-            // The file must be durable before the next effect, which may record it.
-            let total = total.ok_or("a snapshot has no state")?;
+            return Ok(());
+        }
+        self.network.learn_address(sender, incoming.hello());
+
+        // The file must be durable before the next effect, which may record it.
+        if let Some((snapshot, total)) = snapshot {
             self.storage.save_snapshot(&snapshot, &to_stdvec(&total)?)?;
         }
         Ok(())
     }
 
-    /// Returns whether the envelope was queued. The core repeats what is lost.
-    fn send(&self, envelope: &Envelope, total: Option<u64>) -> Result<bool> {
-        let body = to_stdvec(&(envelope, total))?;
-        let queued = match self.peers.get(&envelope.to.node) {
-            Some(peer) if envelope.message.is_bulk() => peer.try_send_bulk(ENVELOPE, 0, body),
-            Some(peer) => peer.try_send(ENVELOPE, 0, body),
-            None => return Ok(false),
-        };
-        Ok(queued.is_ok())
-    }
-
-    fn load_total(&mut self, snapshot: &Snapshot) -> Result<Option<u64>> {
-        let state = self.storage.load_snapshot(snapshot.last)?;
-        Ok(state.map(|state| from_bytes(&state)).transpose()?)
-    }
-
     fn handle_effect(&mut self, effect: Effect) -> Result<()> {
         match effect {
             Effect::Send(envelope) => {
-                self.send(&envelope, None)?;
+                self.network.send(&envelope, None, self.raft.membership())?;
             }
             Effect::Persist(job) => {
                 self.storage.persist(&job)?;
@@ -200,10 +243,11 @@ impl Node {
                     if let Payload::Command(amount) = entry.payload {
                         self.total = self.total.saturating_add(from_bytes(&amount)?);
                     }
-                    reply(self.committed.remove(&entry.id), self.total);
+                    self.finish(Awaited::Apply(entry.id), self.total);
                     self.raft.applied(entry.id.index)?;
                 }
             }
+
             Effect::TakeSnapshot(snapshot) => {
                 self.storage
                     .save_snapshot(&snapshot, &to_stdvec(&self.total)?)?;
@@ -212,7 +256,8 @@ impl Node {
             Effect::SendSnapshot(envelope) => {
                 if let Message::InstallSnapshot { id, ref snapshot } = envelope.message {
                     let total = self.load_total(snapshot)?;
-                    let sent = total.is_some() && self.send(&envelope, total)?;
+                    let members = self.raft.membership();
+                    let sent = total.is_some() && self.network.send(&envelope, total, members)?;
                     self.raft.snapshot_transfer_ended(id, sent);
                 }
             }
@@ -221,29 +266,67 @@ impl Node {
                 self.raft.snapshot_installed(snapshot.last)?;
             }
             Effect::CompactLog { up_to } => self.storage.compact(up_to)?,
-            Effect::Outcome(id, Outcome::Committed(at)) => {
-                // The reply needs the result, so it waits until the entry is applied.
-                if let Some(request) = self.proposed.remove(&id) {
-                    self.committed.insert(at, request);
-                }
+
+            // A committed write gets its reply when it is applied.
+            Effect::Outcome(id, Outcome::Committed(_)) => self.finish(Awaited::Change(id), "done"),
+            Effect::Outcome(id, Outcome::Unknown) => {
+                self.finish(Awaited::Apply(id.entry), "unknown");
+                self.finish(Awaited::Change(id), "unknown");
             }
-            Effect::Outcome(id, Outcome::Unknown) => reply(self.proposed.remove(&id), "unknown"),
-            Effect::ReadReady(id) => reply(self.reads.remove(&id), self.total),
-            Effect::ReadFailed(id) => reply(self.reads.remove(&id), "refused: no majority"),
+            Effect::ReadReady(id) => self.finish(Awaited::Read(id), self.total),
+            Effect::ReadFailed(id) => self.finish(Awaited::Read(id), "rejected: no quorum"),
+
             Effect::Forked(fork) => {
-                std::fs::write(&self.fork_file, fork.to_string())?;
+                self.remember_fork(&fork)?;
                 return Err(fork.into());
             }
-            Effect::Event(event) => eprintln!("{event:?}"),
+            Effect::Event(event) => {
+                eprintln!("{event:?}");
+                match event {
+                    Event::MembershipCommitted { .. } => {
+                        self.network.keep_only(self.raft.membership());
+                    }
+                    Event::Removed { .. } => self.is_removed = true,
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn load_total(&mut self, snapshot: &Snapshot) -> Result<Option<u64>> {
+        let state = self.storage.load_snapshot(snapshot.last)?;
+        Ok(state.map(|state| from_bytes(&state)).transpose()?)
+    }
+
+    /// Keeps this directory from starting again, even after a power failure.
+    fn remember_fork(&self, fork: &Fork) -> Result<()> {
+        let mut file = File::create(self.dir.join(FORK_FILE))?;
+        write!(file, "{fork}")?;
+        file.sync_all()?;
+        // Windows cannot open a directory as a file.
+        if cfg!(unix) {
+            File::open(&self.dir)?.sync_all()?;
         }
         Ok(())
     }
 }
 
-/// Sends a reply, if a client of this node waits for one.
-fn reply(request: Option<Incoming>, text: impl ToString) {
-    if let Some(request) = request {
-        // The client may have left.
-        let _ = request.reply(TEXT, text.to_string());
+/// One line for each member that this node knows.
+fn describe(membership: &Membership) -> String {
+    let mut lines = Vec::new();
+    for (id, address) in membership.members() {
+        let role = if membership.is_voter(id) {
+            "voter"
+        } else {
+            "learner"
+        };
+        lines.push(format!("{id}={} {role}", String::from_utf8_lossy(address)));
     }
+    lines.join("\n")
+}
+
+fn reply(client: &Incoming, text: String) {
+    // The client may have left.
+    let _ = client.reply(TEXT, text);
 }

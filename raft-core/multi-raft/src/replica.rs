@@ -38,7 +38,6 @@ enum Activity {
 /// The event that a client's request waits for.
 #[derive(PartialEq, Eq, Hash)]
 enum Awaited {
-    Commit(ProposalId),
     Apply(LogId),
     Read(ReadId),
 }
@@ -78,8 +77,9 @@ impl Replica {
             }
             _ => None,
         };
+        // The counter is in memory, so it has applied nothing yet.
         let Opened { raft, state } =
-            Raft::open(config(), cluster, member, initial_members, &mut storage)?;
+            Raft::open(config(), cluster, member, initial_members, &mut storage, LogId::ZERO)?;
 
         Ok(Some(Self {
             raft,
@@ -97,7 +97,7 @@ impl Replica {
             GroupRequest::Increment => {
                 let proposed = self.raft.propose(vec!["+".into()]);
                 proposed
-                    .map(|ids| Awaited::Commit(ids.first))
+                    .map(|ids| Awaited::Apply(ids.first.entry))
                     .map_err(Response::retry)
             }
             GroupRequest::Get => self.raft.read().map(Awaited::Read).map_err(Response::retry),
@@ -232,13 +232,10 @@ impl Replica {
                 self.raft.snapshot_installed(snapshot.last)?;
             }
             Effect::CompactLog { up_to } => self.storage.compact(up_to)?,
-            Effect::Outcome(id, Outcome::Committed(at)) => {
-                if let Some(client) = self.clients.remove(&Awaited::Commit(id)) {
-                    self.clients.insert(Awaited::Apply(at), client);
-                }
-            }
+            // The client gets its response when the entry is applied.
+            Effect::Outcome(_, Outcome::Committed(_)) => {}
             Effect::Outcome(id, Outcome::Unknown) => {
-                self.respond(Awaited::Commit(id), Response::Unknown)
+                self.respond(Awaited::Apply(id.entry), Response::Unknown)
             }
             Effect::ReadReady(id) => self.respond(Awaited::Read(id), Response::Count(self.count)),
             Effect::ReadFailed(id) => {

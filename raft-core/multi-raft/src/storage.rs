@@ -225,10 +225,6 @@ impl Storage for GroupStorage {
     fn load_snapshot(&mut self, last: LogId) -> Result<Option<Vec<u8>>> {
         self.get(STATES, last.index.0)
     }
-
-    fn applied(&mut self) -> Result<Option<LogId>> {
-        Ok(None)
-    }
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //! changes it.
 
 use raft_core::test_hooks::Permutation;
-use raft_core::{Entry, LogId, MemberId, Membership, Payload, RoleName, Status};
+use raft_core::{Entry, LogId, MemberId, Membership, Payload, RoleName, Status, repair};
 
 use crate::interning::hash_of;
 use crate::node::{Node, Rollback};
@@ -69,7 +69,7 @@ impl Facts {
             Payload::Membership(membership) => Some(membership.clone()),
             _ => None,
         });
-        let awaited = node.raft.awaited_voters().into_iter();
+        let awaited = repair::awaited_voters(&node.raft).into_iter();
 
         Self {
             status: node.raft.status(),

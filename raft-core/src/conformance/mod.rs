@@ -29,8 +29,8 @@ use core::fmt::Debug;
 
 use crate::persistence::recover::LogEnds;
 use crate::{
-    Config, Entry, FetchId, FetchJob, Identity, Index, LogId, MemoryStorage, Raft, Recovered,
-    Snapshot, Storage,
+    Config, Entry, FetchId, FetchJob, Identity, Index, MemoryStorage, Raft, Recovered, Snapshot,
+    Storage,
 };
 use call_generator::{CallGenerator, StorageCall, snapshot_state_text};
 
@@ -210,10 +210,6 @@ impl Checker {
 
     fn compare_reads(&self, storage: &mut impl Storage) {
         self.compare_snapshots(storage);
-        // Expect no applied entry, because the suite applies none. This catches a storage that
-        // returns its commit index instead.
-        let applied = self.expect_ok("`applied`", storage.applied());
-        self.expect_eq("`applied`", applied.unwrap_or(LogId::ZERO), LogId::ZERO);
 
         let expected = &self.model.log;
         let (Some(first), Some(last)) = (expected.front(), expected.back()) else {

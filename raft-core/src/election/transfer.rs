@@ -8,6 +8,7 @@ use core::cmp::Reverse;
 use crate::effect::{AbortReason, Effect, Event};
 use crate::error::TransferError;
 use crate::extensions::health::slow_leader_succession::SlowLeader;
+use crate::health;
 use crate::membership::Membership;
 use crate::message::{Message, RequestId};
 use crate::raft::Raft;
@@ -84,13 +85,42 @@ pub(crate) struct Transfer {
     must_step_down: bool,
 }
 
+/// On the leader, returns the voters with a higher [priority](crate::Member::priority) that
+/// could take over now. These voters respond, keep up with the log, and have no problem that
+/// would make them give up leadership again.
+///
+/// The core never transfers leadership because of a priority. A driver can do that, when a
+/// voter has been in this list for so long that it is unlikely to fail again.
+pub fn preferred_leaders(raft: &Raft) -> impl Iterator<Item = NodeId> {
+    let priority = |node| raft.membership().priority(node);
+    let own = priority(raft.me().node);
+
+    let voters = raft.membership().voters().iter().copied();
+    voters.filter(move |&node| {
+        let is_fit = |peer: &Progress| {
+            peer.member.node == node
+                && peer.health.is_unusable == Some(false)
+                && !peer.health.is_disk_full
+                && peer.health.stalls.longest_ticks() == 0
+                && peer.mode == Mode::Replicate
+                && peer.next_index > raft.commit
+        };
+        // A node that was slow as the leader may seem fast as a follower.
+        let is_slow = || {
+            raft.slow_predecessor() == Some(node)
+                || health::slow_members(raft).any(|(slow, _)| slow == node)
+        };
+        priority(node) > own && raft.best_transfer_target_where(is_fit).is_some() && !is_slow()
+    })
+}
+
 impl Raft {
     /// Transfers leadership to `to`, or to the best voter if `to` is none. Returns the target.
     ///
-    /// The best voter has responded recently, [reaches a quorum](Raft::report_silences), is
+    /// The best voter has responded recently, [reaches a quorum](crate::repair::report_silences), is
     /// reachable by clients, has free disk space, has all committed entries, has had no stall of
     /// its disk, has not failed to take over, has the highest priority, is not
-    /// [slow](Raft::set_delays), has the fastest disk, and has the longest log, in this order.
+    /// [slow](crate::health::set_delays), has the fastest disk, and has the longest log, in this order.
     ///
     /// The leader rejects proposals and membership changes until the target takes over, for at most
     /// an election timeout. It still serves reads. If the transfer fails,
@@ -122,35 +152,6 @@ impl Raft {
             };
             raft.start_transfer(to, false);
             Ok(to.node)
-        })
-    }
-
-    /// On the leader, returns the voters with a higher [priority](crate::Member::priority) that
-    /// could take over now. These voters respond, keep up with the log, and have no problem that
-    /// would make them give up leadership again.
-    ///
-    /// The core never transfers leadership because of a priority. A driver can do that, when a
-    /// voter has been in this list for so long that it is unlikely to fail again.
-    pub fn preferred_leaders(&self) -> impl Iterator<Item = NodeId> {
-        let priority = |node| self.membership().priority(node);
-        let own = priority(self.me().node);
-
-        let voters = self.membership().voters().iter().copied();
-        voters.filter(move |&node| {
-            let is_fit = |peer: &Progress| {
-                peer.member.node == node
-                    && peer.health.is_unusable == Some(false)
-                    && !peer.health.is_disk_full
-                    && peer.health.stalls.longest_ticks() == 0
-                    && peer.mode == Mode::Replicate
-                    && peer.next_index > self.commit
-            };
-            // A node that was slow as the leader may seem fast as a follower.
-            let is_slow = || {
-                self.slow_predecessor() == Some(node)
-                    || self.slow_members().any(|(slow, _)| slow == node)
-            };
-            priority(node) > own && self.best_transfer_target_where(is_fit).is_some() && !is_slow()
         })
     }
 

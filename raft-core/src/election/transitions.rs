@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 
-use crate::effect::{Effect, Outcome, ProposalId, ReadId};
+use crate::effect::{Effect, Outcome, ReadId};
 use crate::extensions::health::slow_members::SlowMembers;
 use crate::log::entry::{Entry, Payload};
 use crate::membership::change::PendingChange;
@@ -57,17 +57,13 @@ impl Raft {
 
         // The next leader completes a change whose entry is on a majority, and may truncate it
         // otherwise.
-        if let Some(PendingChange { number, .. }) = leadership.pending_change {
-            let id = ProposalId { boot, number };
+        if let Some(PendingChange { id, .. }) = leadership.pending_change {
             self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
         }
 
         for proposal in leadership.pending_proposals {
-            let id = ProposalId {
-                boot,
-                number: proposal.number,
-            };
-            self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
+            self.outbox
+                .push(Effect::Outcome(proposal.id, Outcome::Unknown));
         }
 
         for number in leadership.reads.into_local_reads() {

@@ -200,7 +200,7 @@ impl MembershipParts {
 /// A membership change that this leader has accepted, and not completed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PendingChange {
-    pub(crate) number: u64,
+    pub(crate) id: ProposalId,
     /// The newest log entry of the change: the joint configuration, or the final one.
     at: LogId,
 }
@@ -229,16 +229,12 @@ impl Raft {
             raft.check_may_change(expect)?;
             let next = raft.next_membership(change)?;
 
-            let number = raft.next_sequence_number();
             let at = raft.append_membership(next);
+            let id = ProposalId { entry: at };
             if let Some(leadership) = raft.leadership_mut() {
-                leadership.pending_change = Some(PendingChange { number, at });
+                leadership.pending_change = Some(PendingChange { id, at });
             }
-
-            Ok(ProposalId {
-                boot: raft.identity.boot,
-                number,
-            })
+            Ok(id)
         })
     }
 
@@ -413,7 +409,6 @@ impl Raft {
     /// Takes the next step of a membership change, when the commit index has advanced.
     pub(crate) fn continue_membership_change(&mut self) {
         let commit = self.commit;
-        let boot = self.identity.boot;
         let at = self.memberships.current_log_id();
         let joint = self.membership().is_joint();
         let Role::Leader(leadership) = &mut self.role else {
@@ -455,10 +450,8 @@ impl Raft {
             .pending_change
             .take_if(|change| change.at.index <= commit)
         {
-            let number = change.number;
             let outcome = Outcome::Committed(change.at);
-            self.outbox
-                .push(Effect::Outcome(ProposalId { boot, number }, outcome));
+            self.outbox.push(Effect::Outcome(change.id, outcome));
         }
 
         // A leader that was removed or became a learner leads until the change is committed (thesis

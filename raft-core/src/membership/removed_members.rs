@@ -50,6 +50,14 @@ impl RemovalReports {
     }
 }
 
+/// Whether a node with this id belongs to the last committed membership or a later one, as far
+/// as this node knows.
+#[must_use]
+pub fn may_know_as_member(raft: &Raft, node: NodeId) -> bool {
+    // Fast path: the newest membership usually has the sender of a message.
+    raft.membership().member(node).is_some() || raft.memberships.may_have_node(node, raft.commit)
+}
+
 impl Raft {
     /// Sends `NotAMember` to a candidate that a committed membership no longer contains.
     pub(crate) fn notify_if_removed(&mut self, from: MemberId, id: RequestId) {
@@ -106,15 +114,6 @@ impl Raft {
         }
         let commit = self.known_commit_index();
         commit.is_some_and(|commit| self.memberships.may_campaign(self.me(), commit))
-    }
-
-    /// Whether a node with this id belongs to the last committed membership or a later one, as far
-    /// as this node knows.
-    #[must_use]
-    pub fn may_know_as_member(&self, node: NodeId) -> bool {
-        // Fast path: the newest membership usually has the sender of a message.
-        self.membership().member(node).is_some()
-            || self.memberships.may_have_node(node, self.commit)
     }
 
     /// Whether this node belongs to the last committed membership or a later one.

@@ -14,8 +14,8 @@ use crate::{
 pub struct Opened {
     /// The node. Its new boot number is in `raft.status().identity`.
     pub raft: Raft,
-    /// The state of the recorded snapshot, if the state machine needs it. Load it before you take
-    /// the first effect.
+    /// The state of the recorded snapshot, if the state machine is behind it. Load it before you
+    /// take the first effect. It ends at `raft.status().snapshot`.
     pub state: Option<Vec<u8>>,
 }
 
@@ -43,6 +43,14 @@ impl Raft {
     /// Without those, it [joins](Self::join) an existing one. At all later starts, it
     /// [recovers](Self::recover).
     ///
+    /// `applied` is the last entry that your state machine contains. The node applies only later
+    /// entries.
+    ///
+    /// - A state machine in memory starts empty, so pass [`LogId::ZERO`].
+    /// - A state machine on disk stores the id of each entry in the same transaction as the entry's
+    ///   effect, also for no-ops and memberships. Pass that id, or [`LogId::ZERO`] at first. After
+    ///   it has loaded a snapshot, it stores the snapshot's [`last`](crate::Snapshot::last).
+    ///
     /// # Errors
     /// See [`OpenError`].
     pub fn open<S: Storage>(
@@ -51,16 +59,13 @@ impl Raft {
         member: MemberId,
         initial_members: Option<Membership>,
         storage: &mut S,
+        mut applied: LogId,
     ) -> Result<Opened, OpenError<S::Error>> {
         let mut identity = Identity {
             cluster,
             member,
             boot: Boot(1),
         };
-        let mut applied = storage
-            .applied()
-            .map_err(OpenError::Storage)?
-            .unwrap_or(LogId::ZERO);
         let mut state = None;
 
         let raft = match (storage.load().map_err(OpenError::Storage)?, initial_members) {
@@ -118,7 +123,8 @@ impl<E: fmt::Display> fmt::Display for OpenError<E> {
             Self::StateLost(last) => write!(
                 f,
                 "the state machine is behind its snapshot at {last}, of which there is no copy; \
-                 check `Storage::applied`, or replace this node if it has lost its state"
+                 check the applied entry that `Raft::open` gets, or replace this node if it has \
+                 lost its state"
             ),
             Self::MissingSnapshot(last) => write!(
                 f,

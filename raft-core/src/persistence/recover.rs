@@ -152,10 +152,7 @@ impl LogEnds {
     }
 }
 
-/// A summary of a node's durable state, for recovery without reading each entry. It is only for
-/// raft-node, whose log has an index of its terms and memberships, and whose data directory checks
-/// its owner.
-#[doc(hidden)]
+/// A summary of a node's durable state, for [`recover_from_summary`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskSummary {
     /// The identity of this node, with a new boot number.
@@ -176,6 +173,70 @@ pub struct DiskSummary {
     pub memberships: Vec<(LogId, Membership)>,
     /// The last entry that the state machine has applied.
     pub applied: Index,
+}
+
+/// Like [`Raft::recover`], but for a log that has an index of its terms and memberships, so that
+/// the driver need not read each entry.
+///
+/// The core trusts that the summary is complete: a missing membership can elect two leaders. The
+/// driver must also check that the storage belongs to this node, and raise the boot number.
+///
+/// # Errors
+/// If the settings are invalid, or no node could have written this state.
+pub fn recover_from_summary(config: Config, disk: DiskSummary) -> Result<Raft, RecoverError> {
+    config.validate().map_err(RecoverError::Config)?;
+    // Without a cluster id, the node could not tell its own cluster's messages from others.
+    if disk.identity.cluster == ClusterId::UNKNOWN {
+        return Err(RecoverError::NoCluster);
+    }
+
+    let log = Log::from_runs(disk.base, disk.runs, disk.last)
+        .map_err(|(at, before)| RecoverError::BadRuns { at, before })?;
+    let last = log.last();
+
+    // Reject a log with a later term than the stored one. The term is always stored before or
+    // with the first entry of that term.
+    let claimed = last.max(disk.hard_state.claim.unwrap_or_default());
+    if claimed.term > disk.hard_state.term {
+        return Err(RecoverError::TermBehindLog {
+            stored: disk.hard_state.term,
+            last: claimed,
+        });
+    }
+
+    // Only entries in the log can be committed or applied.
+    for index in [disk.hard_state.commit, disk.applied] {
+        if index > last.index {
+            return Err(RecoverError::BeyondLog { index, last });
+        }
+    }
+
+    check_snapshot(&log, disk.snapshot.as_ref(), disk.applied)?;
+    let memberships = collect_memberships(&log, disk.snapshot.as_ref(), disk.memberships)?;
+    let covered = disk.snapshot.as_ref().map(|snapshot| snapshot.last.index);
+
+    let mut raft = Raft::from_stored_state(
+        config,
+        disk.identity,
+        disk.hard_state,
+        log,
+        memberships,
+        disk.applied,
+    );
+
+    // Ignore a snapshot of the empty state. It only carries the membership, and cannot be sent
+    // to peers.
+    raft.snapshots = Snapshots::new(
+        disk.snapshot
+            .filter(|snapshot| snapshot.last != LogId::ZERO),
+        disk.applied,
+    );
+
+    // The stored commit index is only a hint. Snapshots cover only committed entries.
+    raft.commit_to(covered.unwrap_or_default());
+    raft.begin_survey();
+    raft.last_checked = CheckedState::of(&raft);
+    Ok(raft)
 }
 
 impl Raft {
@@ -219,68 +280,10 @@ impl Raft {
             applied: applied.index,
         };
 
-        let raft = Self::recover_from_summary(config, summary)?;
+        let raft = recover_from_summary(config, summary)?;
         if !raft.log.contains(applied) {
             return Err(RecoverError::AppliedOtherEntry(applied));
         }
-        Ok(raft)
-    }
-
-    /// Like [`Raft::recover`], but trusts that the summary is complete.
-    #[doc(hidden)]
-    pub fn recover_from_summary(config: Config, disk: DiskSummary) -> Result<Self, RecoverError> {
-        config.validate().map_err(RecoverError::Config)?;
-        // Without a cluster id, the node could not tell its own cluster's messages from others.
-        if disk.identity.cluster == ClusterId::UNKNOWN {
-            return Err(RecoverError::NoCluster);
-        }
-
-        let log = Log::from_runs(disk.base, disk.runs, disk.last)
-            .map_err(|(at, before)| RecoverError::BadRuns { at, before })?;
-        let last = log.last();
-
-        // Reject a log with a later term than the stored one. The term is always stored before or
-        // with the first entry of that term.
-        let claimed = last.max(disk.hard_state.claim.unwrap_or_default());
-        if claimed.term > disk.hard_state.term {
-            return Err(RecoverError::TermBehindLog {
-                stored: disk.hard_state.term,
-                last: claimed,
-            });
-        }
-
-        // Only entries in the log can be committed or applied.
-        for index in [disk.hard_state.commit, disk.applied] {
-            if index > last.index {
-                return Err(RecoverError::BeyondLog { index, last });
-            }
-        }
-
-        check_snapshot(&log, disk.snapshot.as_ref(), disk.applied)?;
-        let memberships = collect_memberships(&log, disk.snapshot.as_ref(), disk.memberships)?;
-        let covered = disk.snapshot.as_ref().map(|snapshot| snapshot.last.index);
-
-        let mut raft = Self::from_stored_state(
-            config,
-            disk.identity,
-            disk.hard_state,
-            log,
-            memberships,
-            disk.applied,
-        );
-
-        // Ignore a snapshot of the empty state. It only carries the membership, and cannot be sent
-        // to peers.
-        raft.snapshots = Snapshots::new(
-            disk.snapshot
-                .filter(|snapshot| snapshot.last != LogId::ZERO),
-            disk.applied,
-        );
-
-        // The stored commit index is only a hint. Snapshots cover only committed entries.
-        raft.commit_to(covered.unwrap_or_default());
-        raft.begin_survey();
-        raft.last_checked = CheckedState::of(&raft);
         Ok(raft)
     }
 }

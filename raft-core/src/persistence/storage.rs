@@ -57,11 +57,6 @@ pub trait Storage {
     /// Reads the state of the snapshot that ends at `last`. Returns `None` if a job has recorded a
     /// later one, and this one is gone. A driver that wanted to send it reports a failed transfer.
     fn load_snapshot(&mut self, last: LogId) -> Result<Option<Vec<u8>>, Self::Error>;
-
-    /// The last entry that a state machine on disk has applied. Store it in the same transaction as
-    /// the effect of each entry, also for no-ops and memberships. For a state machine in memory,
-    /// return `None`.
-    fn applied(&mut self) -> Result<Option<LogId>, Self::Error>;
 }
 
 /// A [`Storage`] in memory, for tests and examples. Keep it while you drop its node, to simulate a
@@ -153,9 +148,5 @@ impl Storage for MemoryStorage {
 
     fn load_snapshot(&mut self, last: LogId) -> Result<Option<Vec<u8>>, RecoverError> {
         Ok(self.states.get(&last.index).cloned())
-    }
-
-    fn applied(&mut self) -> Result<Option<LogId>, RecoverError> {
-        Ok(None)
     }
 }

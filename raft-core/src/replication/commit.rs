@@ -1,11 +1,37 @@
 //! The commit rule (paper §5.3, §5.4.2), and how followers learn the commit index.
 
-use crate::effect::{Effect, Outcome, ProposalId};
+use crate::effect::{Effect, Outcome};
 use crate::membership::quorum;
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{Index, LogId, NodeId};
+use crate::types::{Index, NodeId};
 use crate::util::dequeue_if::Dequeue;
+
+/// Whether this node is the leader, and a follower that was sent the whole log has not been
+/// sent the current commit index. See [`tuning::broadcast_commit`](crate::tuning::broadcast_commit).
+#[must_use]
+pub fn needs_commit_broadcast(raft: &Raft) -> bool {
+    let Role::Leader(leadership) = &raft.role else {
+        return false;
+    };
+
+    // A follower that lacks entries learns the commit index with the next `AppendEntries`.
+    let last = raft.log.last().index;
+    let mut peers = leadership.peers.values();
+    peers.any(|peer| peer.sent_commit < raft.commit && peer.was_sent_up_to(last))
+}
+
+/// Sends the commit index to all followers now, if [`tuning::needs_commit_broadcast`](crate::tuning::needs_commit_broadcast) is true.
+///
+/// Without this call, followers learn it from the next `AppendEntries`, or at the next tick. Call
+/// this only if clients wait on followers, and after a short delay. Otherwise it costs an
+/// additional round of messages for each write.
+pub fn broadcast_commit(raft: &mut Raft) {
+    // Send heartbeats only if a follower would not learn the commit index from another message.
+    if needs_commit_broadcast(raft) {
+        raft.step(Raft::send_heartbeats);
+    }
+}
 
 impl Raft {
     /// Commits all entries up to the newest one of the current term that a majority has on disk.
@@ -58,7 +84,6 @@ impl Raft {
 
     /// Reports the proposals that have been committed.
     fn report_outcomes(&mut self) {
-        let boot = self.identity.boot;
         let commit = self.commit;
         let Role::Leader(leadership) = &mut self.role else {
             return;
@@ -67,46 +92,11 @@ impl Raft {
         // Proposals are in log order, so the committed ones come first.
         while let Some(proposal) = leadership
             .pending_proposals
-            .dequeue_if(|proposal| proposal.index <= commit)
+            .dequeue_if(|proposal| proposal.id.entry.index <= commit)
         {
             leadership.pending_proposal_bytes -= proposal.bytes;
-            let at = LogId {
-                index: proposal.index,
-                term: self.term,
-            };
-            let id = ProposalId {
-                boot,
-                number: proposal.number,
-            };
-            self.outbox
-                .push(Effect::Outcome(id, Outcome::Committed(at)));
-        }
-    }
-
-    /// Whether this node is the leader, and a follower that was sent the whole log has not been
-    /// sent the current commit index. See [`Raft::broadcast_commit`].
-    #[must_use]
-    pub fn needs_commit_broadcast(&self) -> bool {
-        let Role::Leader(leadership) = &self.role else {
-            return false;
-        };
-
-        // A follower that lacks entries learns the commit index with the next `AppendEntries`.
-        let last = self.log.last().index;
-        let mut peers = leadership.peers.values();
-        peers.any(|peer| peer.sent_commit < self.commit && peer.was_sent_up_to(last))
-    }
-
-    /// Sends the commit index to all followers now, if [`Raft::needs_commit_broadcast`] is true.
-    ///
-    /// Without this call, followers learn it from the next `AppendEntries` or heartbeat. After the
-    /// last write before a pause, that takes up to a heartbeat interval. Call this only if clients
-    /// wait on followers, and after a short delay. Otherwise it costs an additional round of
-    /// messages for each write.
-    pub fn broadcast_commit(&mut self) {
-        // Send heartbeats only if a follower would not learn the commit index from another message.
-        if self.needs_commit_broadcast() {
-            self.step(Self::send_heartbeats);
+            let outcome = Outcome::Committed(proposal.id.entry);
+            self.outbox.push(Effect::Outcome(proposal.id, outcome));
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::membership::quorum;
 use crate::message::{AppendResult, Message, RequestId};
 use crate::raft::Raft;
 use crate::replication::apply::FetchPurpose;
+use crate::replication::commit::needs_commit_broadcast;
 use crate::replication::progress::{Mode, Progress};
 use crate::role::Role;
 use crate::types::{Index, LogId, MemberId, NodeId};
@@ -41,8 +42,9 @@ impl Raft {
         self.fail_expired_reads();
         self.on_transfer_tick();
 
-        // The steps above may have ended the leadership. Then `send_heartbeats` does nothing.
-        if heartbeat_due {
+        // Heartbeats also carry a commit index that no `AppendEntries` has carried yet. The steps
+        // above may have ended the leadership. Then `send_heartbeats` does nothing.
+        if heartbeat_due || needs_commit_broadcast(self) {
             self.send_heartbeats();
         }
     }

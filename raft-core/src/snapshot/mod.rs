@@ -14,7 +14,7 @@
 mod compaction;
 mod install;
 mod send;
-mod take;
+pub(crate) mod take;
 
 use alloc::collections::VecDeque;
 

@@ -7,6 +7,7 @@ use crate::raft::Raft;
 use crate::replication::progress::Mode;
 use crate::role::Role;
 use crate::snapshot::Snapshot;
+use crate::tuning;
 use crate::types::NodeId;
 
 impl Raft {
@@ -19,7 +20,7 @@ impl Raft {
         if self.snapshots.is_replacing_state() {
             return None;
         }
-        self.snapshot_at(self.apply.handed_out)
+        tuning::snapshot_at(self, self.apply.handed_out)
     }
 
     /// Starts to send a snapshot to a peer that needs compacted entries.

@@ -12,6 +12,25 @@ use crate::types::{Index, LogId};
 /// timeout.
 const RETRY_DOUBLINGS_MAX: u32 = 5;
 
+/// Describes a snapshot of the state after the entry `index`. Returns none if that entry is not
+/// committed, or was compacted.
+#[must_use]
+pub fn snapshot_at(raft: &Raft, index: Index) -> Option<Snapshot> {
+    // A snapshot of uncommitted entries could not be undone.
+    if index > raft.commit || index == Index::ZERO {
+        return None;
+    }
+    let term = raft.log.term_at(index)?;
+
+    // Use the membership at `index`, because the entry of a newer one may still be truncated.
+    let (membership_at, membership) = raft.memberships.membership_at_index(index)?;
+    Some(Snapshot {
+        last: LogId { index, term },
+        membership: membership.clone(),
+        membership_at: *membership_at,
+    })
+}
+
 impl Raft {
     /// The snapshot interval in entries and in bytes. `None` if no snapshot can begin now.
     #[inline]
@@ -94,25 +113,6 @@ impl Raft {
         (due && entries > 0) || snapshots.is_newest_corrupt
     }
 
-    /// Describes a snapshot of the state after the entry `index`. Returns none if that entry is not
-    /// committed, or was compacted.
-    #[must_use]
-    pub fn snapshot_at(&self, index: Index) -> Option<Snapshot> {
-        // A snapshot of uncommitted entries could not be undone.
-        if index > self.commit || index == Index::ZERO {
-            return None;
-        }
-        let term = self.log.term_at(index)?;
-
-        // Use the membership at `index`, because the entry of a newer one may still be truncated.
-        let (membership_at, membership) = self.memberships.membership_at_index(index)?;
-        Some(Snapshot {
-            last: LogId { index, term },
-            membership: membership.clone(),
-            membership_at: *membership_at,
-        })
-    }
-
     pub(crate) fn on_set_snapshot_interval_factor(&mut self, factor: u32) {
         self.snapshots.interval_factor = factor;
     }
@@ -121,7 +121,7 @@ impl Raft {
     /// none of the later ones.
     #[inline(never)]
     pub(crate) fn take_snapshot(&mut self) {
-        let Some(snapshot) = self.snapshot_at(self.apply.handed_out) else {
+        let Some(snapshot) = snapshot_at(self, self.apply.handed_out) else {
             return;
         };
 

@@ -333,7 +333,7 @@ impl Raft {
                 future(&mut peer.fetch_not_before);
                 // The search lets probes be lost at any time.
                 peer.probes_lost = 0;
-                // Only `needs_commit_broadcast` reads the sent commit index.
+                // It only decides when heartbeats are sent, and the search sends them at any time.
                 peer.sent_commit = Index::ZERO;
             }
 
@@ -403,14 +403,8 @@ fn visit_leader_request_numbers(
         visit(None, &mut round.request_number);
     }
 
-    // Only the driver compares the ids of reads, proposals and changes.
+    // Only the driver compares the ids of reads.
     forget_read_ids(&mut leadership.reads);
-    for proposal in &mut leadership.pending_proposals {
-        proposal.number = 0;
-    }
-    if let Some(change) = &mut leadership.pending_change {
-        change.number = 0;
-    }
 }
 
 fn visit_peer_request_numbers(peer: &mut Progress, visit: &mut dyn FnMut(&mut u64)) {

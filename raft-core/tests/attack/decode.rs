@@ -188,7 +188,7 @@ impl FuzzBytes<'_> {
             },
             _ => Message::TimeoutNow {
                 id,
-                slow: (id.number % 2 == 1).then_some(raft_core::SlowLeader {
+                slow: (id.number % 2 == 1).then_some(raft_core::health::SlowLeader {
                     commit_rate: u32::MAX >> (id.number % 31),
                     transfers: u8::MAX >> (id.number / 2 % 8),
                 }),
@@ -305,18 +305,18 @@ pub fn decode(bytes: &[u8]) -> Vec<Input> {
 }
 
 /// Delays of any size, up to the largest.
-fn delays(number: u64) -> raft_core::Delays {
-    raft_core::Delays {
+fn delays(number: u64) -> raft_core::health::Delays {
+    raft_core::health::Delays {
         sync_micros: u32::MAX.checked_shr((number % 40) as u32),
-        cpu: raft_core::CpuWait {
+        cpu: raft_core::health::CpuWait {
             time_percent: u8::MAX >> (number % 7),
             slowdown_percent: u16::MAX >> (number % 15),
         },
     }
 }
 
-fn stalls(number: u64) -> raft_core::Stalls {
-    raft_core::Stalls {
+fn stalls(number: u64) -> raft_core::health::Stalls {
+    raft_core::health::Stalls {
         log_ticks: number as u32,
         driver_ticks: u32::MAX >> (number % 32),
     }

@@ -129,7 +129,8 @@ struct AttackedNode {
     sending: VecDeque<RequestId>,
     sent_messages: VecDeque<Envelope>,
     /// Accepted proposals and reads that have not ended yet.
-    open_requests: BTreeSet<u64>,
+    open_proposals: BTreeSet<raft_core::ProposalId>,
+    open_reads: BTreeSet<raft_core::ReadId>,
     effects: Vec<Effect>,
     milestones: BTreeSet<Milestone>,
 }
@@ -181,7 +182,8 @@ pub fn run(inputs: &[Input]) -> (Vec<Effect>, BTreeSet<Milestone>) {
         installing: VecDeque::new(),
         sending: VecDeque::new(),
         sent_messages: VecDeque::new(),
-        open_requests: BTreeSet::new(),
+        open_proposals: BTreeSet::new(),
+        open_reads: BTreeSet::new(),
         effects: Vec::new(),
         milestones: BTreeSet::new(),
     };
@@ -242,12 +244,10 @@ impl AttackedNode {
                 let batch = vec![Bytes::from(vec![b'v'; bytes]); count];
                 if let Ok(ids) = self.raft.propose(batch) {
                     assert_eq!(ids.count as usize, count);
-                    self.open_requests.extend(ids.iter().map(|id| id.number));
+                    self.open_proposals.extend(ids.iter());
                 }
             }
-            Input::Read => self
-                .open_requests
-                .extend(self.raft.read().map(|read| read.number)),
+            Input::Read => self.open_reads.extend(self.raft.read()),
             Input::Change(steps, at) => {
                 let expect = at.unwrap_or_else(|| self.raft.status().membership_at);
                 if let Ok(id) = self
@@ -255,7 +255,7 @@ impl AttackedNode {
                     .change_membership(MembershipChange { steps }, expect)
                 {
                     self.milestones.insert(Milestone::ChangedMembership);
-                    self.open_requests.insert(id.number);
+                    self.open_proposals.insert(id);
                 }
             }
             Input::Transfer(to) => {
@@ -263,9 +263,9 @@ impl AttackedNode {
                     self.milestones.insert(Milestone::Transfer);
                 }
             }
-            Input::DiskFull(full) => self.raft.storage_full(full),
+            Input::DiskFull(full) => health::storage_full(&mut self.raft, full),
             Input::LeaderPresumedDead(delay_ticks) => self.raft.leader_presumed_dead(delay_ticks),
-            Input::BroadcastCommit => self.raft.broadcast_commit(),
+            Input::BroadcastCommit => tuning::broadcast_commit(&mut self.raft),
             Input::Drain(count) => self.drain(count),
             Input::PeersAccept(count) => (0..count.min(self.sent_messages.len()))
                 .for_each(|_| self.respond_to_oldest_message(true)),
@@ -391,16 +391,16 @@ impl AttackedNode {
             }
             Effect::CompactLog { up_to } => self.disk.compact(up_to.index),
             Effect::Outcome(id, outcome) => {
-                self.end_request(id.boot, id.number);
+                assert!(self.open_proposals.remove(id), "{id:?} ends twice");
                 if matches!(outcome, Outcome::Committed(_)) {
                     self.milestones.insert(Milestone::Committed);
                 }
             }
             Effect::ReadReady(id) => {
                 self.milestones.insert(Milestone::ServedRead);
-                self.end_request(id.boot, id.number);
+                self.end_read(*id);
             }
-            Effect::ReadFailed(id) => self.end_request(id.boot, id.number),
+            Effect::ReadFailed(id) => self.end_read(*id),
             Effect::Event(Event::Removed { .. }) => {
                 self.milestones.insert(Milestone::Removed);
             }
@@ -408,9 +408,8 @@ impl AttackedNode {
         }
     }
 
-    fn end_request(&mut self, boot: Boot, number: u64) {
-        assert_eq!(boot.0, self.boot);
-        assert!(self.open_requests.remove(&number), "{number} ends twice");
+    fn end_read(&mut self, id: raft_core::ReadId) {
+        assert!(self.open_reads.remove(&id), "{id:?} ends twice");
     }
 
     fn check(&mut self) {
@@ -456,8 +455,8 @@ impl AttackedNode {
                 match_index: if granted { commit } else { Index::ZERO },
                 full: false,
                 unusable: false,
-                stalls: raft_core::Stalls::default(),
-                delays: raft_core::Delays::default(),
+                stalls: raft_core::health::Stalls::default(),
+                delays: raft_core::health::Delays::default(),
             },
             Message::SurveyRequest { id } => {
                 // A rejection says that the attacked node has forgotten an entry.
@@ -558,7 +557,8 @@ impl AttackedNode {
         self.taking = None;
         self.installing.clear();
         self.sending.clear();
-        self.open_requests.clear();
+        self.open_proposals.clear();
+        self.open_reads.clear();
         self.milestones.insert(Milestone::Restarted);
     }
 }

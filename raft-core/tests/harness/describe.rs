@@ -48,11 +48,14 @@ pub fn describe(id: u64, effect: &Effect) -> String {
         Effect::CompactLog { up_to } => format!("n{id} compacts the log up to {}", up_to.index),
         Effect::ReadReady(read) => format!("n{id} answers read {}", read.number),
         Effect::ReadFailed(read) => format!("n{id} fails read {}", read.number),
+        Effect::Outcome(proposal, Outcome::Committed(at)) if proposal.entry == *at => {
+            format!("n{id} proposal {at} is committed")
+        }
         Effect::Outcome(proposal, Outcome::Committed(at)) => {
-            format!("n{id} proposal {} is committed at {at}", proposal.number)
+            format!("n{id} proposal {} is committed at {at}", proposal.entry)
         }
         Effect::Outcome(proposal, Outcome::Unknown) => {
-            format!("n{id} proposal {} is unknown", proposal.number)
+            format!("n{id} proposal {} is unknown", proposal.entry)
         }
         Effect::Event(Event::RoleChanged { term, role, leader }) => {
             let leader = leader.map_or(String::new(), |leader| format!(", led by n{leader}"));

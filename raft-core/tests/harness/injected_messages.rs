@@ -79,8 +79,8 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
             match_index,
             full: false,
             unusable: false,
-            stalls: raft_core::Stalls::default(),
-            delays: raft_core::Delays::default(),
+            stalls: raft_core::health::Stalls::default(),
+            delays: raft_core::health::Delays::default(),
         },
         _ => return None,
     })

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use raft_core::{
     Boot, ChangeStep, ClusterId, Config, Effect, Entry, Envelope, Event, HardState, Identity,
     Incarnation, LogId, MemberId, Membership, MembershipChange, Message, NodeId, Outcome, Payload,
-    PersistJob, Raft, Recovered, RequestId, RoleName, Sender, Snapshot, Term,
+    PersistJob, Raft, Recovered, RequestId, RoleName, Sender, Snapshot, Term, repair,
 };
 
 use describe::describe;
@@ -116,7 +116,7 @@ pub struct Node {
     pub delays_snapshot_work: bool,
     pub applied: Vec<Entry>,
     /// The outcomes of proposals since the last start.
-    pub outcomes: BTreeMap<u64, Outcome>,
+    pub outcomes: BTreeMap<LogId, Outcome>,
     pub reads: BTreeMap<u64, bool>,
     /// The events since the last start.
     pub events: Vec<Event>,
@@ -357,11 +357,10 @@ impl Cluster {
         let is_taken = match (from.entry(index), &from.snapshot, from.snapshot_content()) {
             (Some(entry), ..) => {
                 let prev = from.entry(index - 1).map_or(from.base, |prev| prev.id);
-                self.raft(id)
-                    .repair_entries(prev, vec![entry.clone()].into())
+                repair::repair_entries(self.raft(id), prev, vec![entry.clone()].into())
             }
             (None, Some(snapshot), Some(content)) => {
-                let is_taken = self.raft(id).repair_snapshot(snapshot.clone());
+                let is_taken = repair::repair_snapshot(self.raft(id), snapshot.clone());
                 if is_taken {
                     self.node(id)
                         .disk
@@ -385,17 +384,17 @@ impl Cluster {
         &mut self,
         id: u64,
         values: &[&str],
-    ) -> Result<Vec<u64>, raft_core::ProposeError> {
+    ) -> Result<Vec<LogId>, raft_core::ProposeError> {
         let batch = values
             .iter()
             .map(|value| Bytes::copy_from_slice(value.as_bytes()))
             .collect();
         let ids = self.raft(id).propose(batch)?;
         for proposal in ids.iter() {
-            self.checker.record_proposal(id, proposal.number);
+            self.checker.record_proposal(id, proposal.entry);
         }
         self.drain_effects(id);
-        Ok(ids.iter().map(|id| id.number).collect())
+        Ok(ids.iter().map(|id| id.entry).collect())
     }
 
     pub fn read(&mut self, id: u64) -> Result<u64, raft_core::ReadError> {
@@ -411,13 +410,13 @@ impl Cluster {
         id: u64,
         steps: Vec<ChangeStep>,
         expect: Option<LogId>,
-    ) -> Result<u64, raft_core::ChangeError> {
+    ) -> Result<LogId, raft_core::ChangeError> {
         let raft = self.raft(id);
         let expect = expect.unwrap_or_else(|| raft.status().membership_at);
         let change = raft.change_membership(MembershipChange { steps }, expect)?;
-        self.checker.record_proposal(id, change.number);
+        self.checker.record_proposal(id, change.entry);
         self.drain_effects(id);
-        Ok(change.number)
+        Ok(change.entry)
     }
 
     pub fn transfer(
@@ -619,12 +618,12 @@ impl Cluster {
                 Effect::Apply(job) => self.apply_entries(id, job),
                 Effect::FetchLog(job) => node.fetch(job),
                 Effect::Outcome(proposal, outcome) => {
-                    self.checker.check_outcome(id, proposal.number, outcome);
-                    let earlier_outcome = node.outcomes.insert(proposal.number, outcome);
+                    self.checker.check_outcome(id, proposal.entry, outcome);
+                    let earlier_outcome = node.outcomes.insert(proposal.entry, outcome);
                     assert!(
                         earlier_outcome.is_none(),
                         "n{id}: two outcomes for proposal {}",
-                        proposal.number
+                        proposal.entry
                     );
                 }
                 Effect::ReadReady(read) => {

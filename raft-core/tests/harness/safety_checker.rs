@@ -28,8 +28,8 @@ pub struct Checker {
     complete_leader_terms: BTreeMap<Term, ()>,
     /// I14: the highest committed index of the cluster when each read arrived.
     reads: BTreeMap<(u64, u64), Index>,
-    /// Open proposals, by node and number, and the reported log entries since the last check.
-    open_proposals: BTreeSet<(u64, u64)>,
+    /// Open proposals, by node and entry, and the reported log entries since the last check.
+    open_proposals: BTreeSet<(u64, LogId)>,
     reported_commits: Vec<LogId>,
     /// The membership of each node after its last step.
     memberships: BTreeMap<u64, Membership>,
@@ -158,15 +158,15 @@ impl Checker {
     }
 
     /// Records that a node has accepted a proposal.
-    pub fn record_proposal(&mut self, id: u64, number: u64) {
-        self.open_proposals.insert((id, number));
+    pub fn record_proposal(&mut self, id: u64, proposal: LogId) {
+        self.open_proposals.insert((id, proposal));
     }
 
     /// Checks that each proposal has one outcome. The log entries of committed ones are checked
     /// after the step.
-    pub fn check_outcome(&mut self, id: u64, number: u64, outcome: Outcome) {
-        let open = self.open_proposals.remove(&(id, number));
-        assert!(open, "n{id}: proposal {number} ends, and is not open");
+    pub fn check_outcome(&mut self, id: u64, proposal: LogId, outcome: Outcome) {
+        let open = self.open_proposals.remove(&(id, proposal));
+        assert!(open, "n{id}: proposal {proposal} ends, and is not open");
         if let Outcome::Committed(at) = outcome {
             self.reported_commits.push(at);
         }

@@ -11,9 +11,8 @@ mod votes;
 
 use crate::harness::{self, Cluster, identity, short_timeouts};
 use bytes::Bytes;
-use raft_core::{
-    Boot, Config, DiskSummary, Envelope, LogId, Message, Raft, RequestId, Sender, Status, Term,
-};
+use raft_core::tuning::{self, DiskSummary};
+use raft_core::{Boot, Config, Envelope, LogId, Message, Raft, RequestId, Sender, Status, Term};
 
 /// Settings with short timeouts.
 fn config() -> Config {
@@ -122,7 +121,7 @@ fn recovered(change: impl FnOnce(&mut DiskSummary)) -> Result<Raft, raft_core::R
         applied: raft_core::Index::ZERO,
     };
     change(&mut disk);
-    Raft::recover_from_summary(config(), disk)
+    tuning::recover_from_summary(config(), disk)
 }
 
 fn command(text: &'static str) -> Bytes {

@@ -2,9 +2,10 @@
 //! invalid.
 
 use crate::harness::{identity, member, membership};
+use raft_core::tuning::DiskSummary;
 use raft_core::{
-    Boot, ClusterId, Config, ConfigError, DiskSummary, Effect, HardState, Identity, Index, LogId,
-    Raft, RecoverError, RoleName, Snapshot, SnapshotPolicy, StartError, Term,
+    Boot, ClusterId, Config, ConfigError, Effect, HardState, Identity, Index, LogId, Raft,
+    RecoverError, RoleName, Snapshot, SnapshotPolicy, StartError, Term,
 };
 
 use super::{command, config, recovered};

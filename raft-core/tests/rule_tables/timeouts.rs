@@ -97,6 +97,8 @@ fn tick_before_any_deadline_changes_only_timers() {
     let mut leader = followers();
     make_leader(&mut leader, 1);
     leader.deliver_all();
+    // The commit index of the no-op is due at the next tick.
+    leader.run(1);
     for mut cluster in [followers(), candidate, leader] {
         cluster.in_flight.clear();
         let mut before = status(&cluster, 1);

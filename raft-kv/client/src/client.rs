@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::lease::ScopedLeases;
 use crate::pending_releases::PendingReleases;
 use crate::request_machine::{ReadsAndWatches, RequestOutcome, Submission};
-use crate::{Cause, ConnectError, Options};
+use crate::{ConnectError, Options};
 
 /// A client of a raft-kv cluster.
 ///
@@ -51,7 +51,7 @@ impl Client {
     /// See [`ConnectError`].
     ///
     /// # Panics
-    /// Outside a tokio runtime with timers and I/O.
+    /// If the tokio runtime has no timers or no I/O.
     pub fn connect<E>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
@@ -94,23 +94,6 @@ impl Client {
     /// The endpoints that were given to the client.
     pub fn endpoints(&self) -> &[String] {
         self.inner.endpoints()
-    }
-
-    /// The failure that makes retrying pointless: [`Cause::Refusing`] or [`Cause::OtherCluster`].
-    /// Returns `None` if waiting for the cluster may still help.
-    pub fn permanent_failure(&self) -> Option<Cause> {
-        self.inner.permanent_failure()
-    }
-
-    /// Waits until there is a [permanent failure](Client::permanent_failure).
-    pub async fn wait_for_permanent_failure(&self) {
-        self.inner.wait_for_permanent_failure().await;
-    }
-
-    /// All known addresses: first the connected ones, then the other members, then the other given
-    /// endpoints.
-    pub fn known_addresses(&self) -> Vec<String> {
-        self.inner.known_addresses()
     }
 
     /// Waits until the locks and leases that were dropped are released, and then ends the session

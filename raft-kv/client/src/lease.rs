@@ -352,7 +352,7 @@ async fn renew_until_dropped(
         let renewal = async {
             // Wake up early if the client stops, because the next renewal may be days away, and the
             // lease ends with its cluster.
-            let _ = timeout(pause, client.wait_for_permanent_failure()).await;
+            let _ = timeout(pause, client.inner.wait_for_permanent_failure()).await;
             requested_at = boottime();
             // Wait for the reply for as long as the lease lasts. The client repeats the request by
             // itself if the leader changes.

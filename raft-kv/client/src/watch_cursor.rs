@@ -35,7 +35,7 @@ pub enum WatchMessage {
         revision: Revision,
     },
     /// The watch has ended: it was rejected or [compacted](crate::api::RevisionError::Compacted),
-    /// there are too many watches, retrying is [pointless](crate::Client::permanent_failure), or the
+    /// there are too many watches, retrying is [pointless](crate::advanced::permanent_failure), or the
     /// request machine is closed.
     Ended(Failure),
 }

@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     fn with_certificate(user: &str) -> Security {
-        let name = raft_net_tcp::user_name(user);
+        let name = raft_net_tcp::advanced::user_name(user);
         let names = [name.clone()];
         let is_for = move |other: &str| other == name;
         Security {

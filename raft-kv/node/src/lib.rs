@@ -142,11 +142,11 @@ struct Readme;
 /// [docs/operations/recovery.md#disaster-recovery-after-quorum-loss]: #other-documents
 /// [docs/operations/tls.md#enable-mutual-tls-mtls]: #other-documents
 /// [docs/operations/troubleshooting.md#replica-divergence]: #other-documents
-/// [examples/job_queue.rs]: #other-documents
-/// [examples/shared_state.rs]: #other-documents
+/// [raft-kv/node/examples/job_queue.rs]: #other-documents
+/// [raft-kv/node/examples/shared_state.rs]: #other-documents
 /// [machine/src/state/mod.rs]: crate::State
 /// [raft-cli/README.md]: #other-documents
-/// [sim/README.md]: #other-documents
+/// [raft-kv/sim/README.md]: #other-documents
 ///
 #[cfg(any(doc, doctest))]
 #[doc = include_str!("../GUIDE.md")]

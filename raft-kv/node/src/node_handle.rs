@@ -56,7 +56,8 @@ impl<M: StateMachine<Output = Encoded>> NodeHandle<M> {
     /// must not have applied anything, because the node applies the whole log to it.
     ///
     /// This returns when the node runs. [`NodeHandle::ready`] waits for the cluster. Must be called
-    /// in a tokio runtime with its time and I/O drivers enabled.
+    /// in a tokio runtime with its time and I/O drivers enabled. The node's connections run there,
+    /// so a blocking program needs a multi-thread runtime.
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].

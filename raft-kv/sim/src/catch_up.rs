@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use raft_core::repair;
+
 use crate::app::App;
 use crate::node::host::COMMAND_BYTES_MAX;
 use crate::run::POLL_INTERVAL;
@@ -55,7 +57,7 @@ impl<A: App> World<A> {
                 process.replica.view().applied.0 == committed
                     && raft.is_some_and(|raft| {
                         raft.last().index.0 == committed
-                            && raft.claim().is_none()
+                            && repair::claim(raft).is_none()
                             && !raft.membership().is_joint()
                     })
             })

@@ -4,6 +4,14 @@
 //! production code, on simulated disks, networks and clocks. All random numbers come from the seed,
 //! so equal seeds give equal runs.
 //!
+//! ```no_run
+//! use raft_kv_sim::{Setup, run_kv};
+//!
+//! // The seed decides the size of the cluster, its clients and its faults.
+//! let report = run_kv(&Setup::draw(7));
+//! assert!(report.violation.is_none(), "{:?}", report.violation);
+//! ```
+//!
 //! - [`run_kv`] simulates the key-value store.
 //! - [`run_workload`] simulates your own state machine. The README has a complete example.
 //! - [`run_database`] simulates a state machine on disk: [`Chain`], or your own.

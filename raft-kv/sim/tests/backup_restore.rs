@@ -14,7 +14,8 @@ use raft_kv_files::{StoreBackend, StoreFiles};
 use raft_kv_sim::scripted::{ScriptedNode, StopReason};
 use raft_kv_state::backup::{Backup, BackupState};
 use raft_kv_state::{Settings, StoreSessions, with_sessions};
-use raft_log::{Options, peek_identity_with};
+use raft_log::Options;
+use raft_log::advanced::peek_identity_with;
 use raft_log_sim::{Keep, SimDisk};
 use raft_node_disk::{
     DirectoryError, LoadedState, RestoreParams, load_state, open_with, restore_data_dir,
@@ -38,7 +39,7 @@ fn options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 4096;
     options.record_bytes_max = 1024;
-    options.background = false;
+    options.advanced.background = false;
     options
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_core::{
     Boot, Config, Entry, Envelope, HardState, Incarnation, Index, LogId, MemberId, Membership,
-    Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
+    Message, NodeId, Payload, RequestId, Sender, Snapshot, Term, repair,
 };
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Condition, Grant, Operation, ProblemKind, Put};
@@ -119,7 +119,7 @@ fn finished_snapshot() -> FinishedSnapshot {
     let mut options = Options::default();
     options.segment_bytes = 4096;
     options.record_bytes_max = 1024;
-    options.background = false;
+    options.advanced.background = false;
     let (log, _) = Log::open_with(SimDisk::new(), "data".as_ref(), options).unwrap();
     let draft =
         log.snapshots()
@@ -344,7 +344,7 @@ fn node_that_lost_its_state_serves_no_stale_read_until_a_snapshot_is_restored() 
     node.read_stale();
     // The snapshot ends the claim at once, but the state is still empty.
     node.receive_snapshot();
-    assert_eq!(node.scripted.replica.raft().unwrap().claim(), None);
+    assert_eq!(repair::claim(node.scripted.replica.raft().unwrap()), None);
     node.read_stale();
     node.run(3 * ELECTION_TICKS);
     assert_eq!(node.reads, [false, false]);

@@ -48,7 +48,7 @@ impl Node {
         let mut options = Options::default();
         options.segment_bytes = 8192;
         options.record_bytes_max = 1024;
-        options.background = false;
+        options.advanced.background = false;
         let incarnation = || Incarnation(id);
         let directory = open_with(disk.clone(), dir(), id, options, &backend, incarnation).unwrap();
         load_state(&disk, &directory, dir(), &mut backend).unwrap();

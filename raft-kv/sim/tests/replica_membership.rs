@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft_core::{
     ChangeStep, Incarnation, LogId, MemberId, MemberRole, Membership, MembershipChange, NodeId,
 };
-use raft_log::SUPERBLOCK;
+use raft_log::advanced::SUPERBLOCK;
 use raft_log_sim::records;
 use raft_node_disk::{MemoryFiles, load, members_file};
 use raft_node_machine::wire::cluster_id;

@@ -125,12 +125,12 @@ fn forged_messages(to: &Status, term: Term) -> Vec<Message> {
             match_index,
             full: true,
             unusable: true,
-            stalls: raft_core::Stalls::default(),
-            delays: Delays::default(),
+            stalls: raft_core::health::Stalls::default(),
+            delays: raft_core::health::Delays::default(),
         },
         Message::TimeoutNow {
             id: newest,
-            slow: Some(raft_core::SlowLeader {
+            slow: Some(raft_core::health::SlowLeader {
                 commit_rate: 0,
                 transfers: 2,
             }),

@@ -1,5 +1,7 @@
 //! How long a restarted node waits for a voter that is down.
 
+use raft_core::repair::awaited_voters;
+
 use crate::replica_harness::{ELECTION_TICKS, World};
 
 const SURVEY_TICKS: u32 = 5 * ELECTION_TICKS;
@@ -24,13 +26,7 @@ fn survey_timeouts(world: &mut World, node: u64) -> u32 {
     world.start(node);
 
     let mut ticks = 0;
-    while !world
-        .replica(node)
-        .raft()
-        .unwrap()
-        .awaited_voters()
-        .is_empty()
-    {
+    while !awaited_voters(world.replica(node).raft().unwrap()).is_empty() {
         world.run(1);
         ticks += 1;
     }

@@ -71,7 +71,7 @@ fn data_files(config: DataConfig, keys: u8) -> OpenFiles {
     let mut options = Options::default();
     options.segment_bytes = 4096;
     options.record_bytes_max = 1024;
-    options.background = false;
+    options.advanced.background = false;
     let disk = SimDisk::new();
     let backend = StoreBackend::new(empty_store(), HISTORY, config);
     let opened = open_with(disk.clone(), dir(), 1, options, &backend, || Incarnation(1));

@@ -9,7 +9,7 @@ use raft_core::{Boot, ClusterId, Identity, Incarnation, MemberId, NodeId};
 use raft_kv_api::Kv;
 use raft_kv_api::access::Caller;
 use raft_kv_api::release::Release;
-use raft_net_tcp::Secured;
+use raft_net_tcp::advanced::Secured;
 use raft_net_tcp::{Certificate, Listener, NetworkConfig, Plain};
 use raft_node_http::{EVICTABLE_CONNECTIONS_MIN, MemberPoller, spawn};
 use raft_node_runtime::monitoring::Liveness;

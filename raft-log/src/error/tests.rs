@@ -66,7 +66,6 @@ fn oversized_batch_error_names_the_size_and_the_limit() {
     let options = Options {
         segment_bytes: 4096,
         record_bytes_max: 100,
-        background: false,
         ..Options::default()
     };
     let dir = tempfile::tempdir().unwrap();

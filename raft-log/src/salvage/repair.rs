@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::Salvage;
+use crate::advanced;
 use crate::batch::Batch;
 use crate::error::{Failure, OpenError, WriteError};
 use crate::files::Files;
@@ -57,10 +58,10 @@ fn name_after_repair(name: &str, names: &[String]) -> String {
 
 impl<F: Files> Salvage<F> {
     /// Replaces the log with its readable part, and gives it this metadata and
-    /// [fallback](Batch::fallback). Then it can be opened. The identity in `options` is ignored.
+    /// [fallback](crate::advanced::set_fallback). Then it can be opened. The identity in `options` is ignored.
     ///
     /// The repaired log looks like one that never had more records. So **the metadata must record
-    /// what was lost**. The corrupt files stay until [`Batch::remove_corrupt_files`].
+    /// what was lost**. The corrupt files stay until [`advanced::remove_corrupt_files`](crate::advanced::remove_corrupt_files).
     ///
     /// # Errors
     /// [`OpenError::Io`], also if the disk is full, [`OpenError::Locked`] or
@@ -74,7 +75,10 @@ impl<F: Files> Salvage<F> {
     ) -> Result<(), OpenError> {
         let options = Options {
             identity: self.identity.clone(),
-            background: false,
+            advanced: advanced::AdvancedOptions {
+                background: false,
+                ..options.advanced
+            },
             ..options
         };
         options.validate()?;
@@ -176,7 +180,7 @@ impl<F: Files> Salvage<F> {
             .snapshot()
             .map(|id| log.snapshot_registry.adopt(id));
         let mut batch = Batch::new();
-        batch.fallback(fallback).metadata(metadata);
+        advanced::set_fallback(&mut batch, fallback).metadata(metadata);
         if let Some(snapshot) = &snapshot {
             batch.install_snapshot(snapshot);
         }

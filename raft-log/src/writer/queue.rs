@@ -4,22 +4,19 @@ use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::OwnedBatch;
-
-/// Why a batch was not accepted.
-pub(crate) enum Rejected {
-    Full(OwnedBatch),
-    Closed(OwnedBatch),
-}
+use super::{OwnedBatch, SnapshotMark, SubmitError};
 
 #[derive(Default)]
 struct QueueState {
     batches: VecDeque<OwnedBatch>,
     bytes: usize,
+    /// The last index of the log after all accepted batches. It is unknown after a snapshot that
+    /// may have replaced the log, until the next record.
+    last_index: Option<u64>,
     /// The index of a requested compaction. A compaction overtakes all batches, because they may
     /// need the space that it frees.
     compact_up_to: Option<u64>,
-    /// Whether a call of `Log::retire_segments` is requested.
+    /// Whether a call of `advanced::retire_segments` is requested.
     is_retire_requested: bool,
     /// Whether the last taken batch waits for space on the disk.
     is_disk_full: bool,
@@ -58,9 +55,12 @@ pub(crate) enum WriterTask {
 }
 
 impl BatchQueue {
-    pub(crate) fn new(batches_max: usize, bytes_max: usize) -> Self {
+    pub(crate) fn new(batches_max: usize, bytes_max: usize, last_index: u64) -> Self {
         BatchQueue {
-            state: Mutex::default(),
+            state: Mutex::new(QueueState {
+                last_index: Some(last_index),
+                ..QueueState::default()
+            }),
             work_added: Condvar::new(),
             capacity_freed: Condvar::new(),
             batches_max,
@@ -74,7 +74,7 @@ impl BatchQueue {
     }
 
     /// Adds a batch. If `wait` is set, waits while the queue is full, unless the disk is full too.
-    pub(crate) fn push(&self, batch: OwnedBatch, wait: bool) -> Result<(), Rejected> {
+    pub(crate) fn push(&self, batch: OwnedBatch, wait: bool) -> Result<(), SubmitError> {
         let mut state = self.state();
         let bytes = batch.bytes();
 
@@ -86,7 +86,7 @@ impl BatchQueue {
 
         while !state.is_closed && is_full(&state) {
             if !wait || state.is_disk_full {
-                return Err(Rejected::Full(batch));
+                return Err(SubmitError::QueueFull(batch));
             }
             state.waiting_callers += 1;
             state = self
@@ -96,8 +96,22 @@ impl BatchQueue {
             state.waiting_callers -= 1;
         }
         if state.is_closed {
-            return Err(Rejected::Closed(batch));
+            return Err(SubmitError::Closed(batch));
         }
+
+        // The writer's thread would find a gap too, but would then end for all callers.
+        let previous = match (batch.truncate_from, &batch.snapshot) {
+            (Some(from), _) => from.checked_sub(1),
+            (None, Some(SnapshotMark::Installed(_))) => None,
+            (None, _) => state.last_index,
+        };
+        let expected = previous.and_then(|index| index.checked_add(1));
+        if let (Some(expected), Some(first)) = (expected, batch.records.first())
+            && first.index != expected
+        {
+            return Err(SubmitError::OutOfOrder { batch, expected });
+        }
+        state.last_index = batch.records.last().map(|last| last.index).or(previous);
 
         state.bytes += bytes;
         state.batches.push_back(batch);
@@ -129,7 +143,7 @@ impl BatchQueue {
         !closed
     }
 
-    /// Requests a call of `Log::retire_segments`.
+    /// Requests a call of `advanced::retire_segments`.
     pub(crate) fn request_retire_segments(&self) {
         let mut state = self.state();
         state.is_retire_requested = true;

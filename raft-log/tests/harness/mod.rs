@@ -229,7 +229,7 @@ pub(crate) fn dir() -> PathBuf {
 pub(crate) fn options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 4096;
-    options.background = false;
+    options.advanced.background = false;
     options.identity = b"sim".to_vec();
     options
 }

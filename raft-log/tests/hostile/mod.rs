@@ -9,10 +9,9 @@
 
 use std::path::Path;
 
+use raft_log::advanced::peek_identity_with;
 use raft_log::inspect::{InspectError, Inspection};
-use raft_log::{
-    Batch, FileHandle, Files, Log, Options, Record, Recovery, SnapshotReader, peek_identity_with,
-};
+use raft_log::{Batch, FileHandle, Files, Log, Options, Record, Recovery, SnapshotReader};
 use raft_log_sim::SimDisk;
 
 /// Give superblock copies, segment headers and snapshot headers a valid magic, version and CRC.
@@ -184,7 +183,7 @@ fn open(disk: &SimDisk) -> Result<(Log<SimDisk>, Recovery), String> {
     let identity = peek_identity_with(disk, dir()).map_err(|error| error.to_string())?;
     let mut options = Options::new(identity.unwrap_or_default());
     options.segment_bytes = SEGMENT_BYTES as u64;
-    options.background = false;
+    options.advanced.background = false;
     Log::open_with(disk.clone(), dir(), options).map_err(|error| error.to_string())
 }
 

@@ -100,7 +100,7 @@ pub(crate) fn log_options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 16 << 10;
     options.record_bytes_max = 8 << 10;
-    options.background = false;
+    options.advanced.background = false;
     options
 }
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use raft_log::{Files, OsFiles};
+use raft_net_tcp::advanced::{ANY_NODE, user_name};
 use raft_net_tcp::tls::CertificateInfo;
-use raft_net_tcp::{ANY_NODE, user_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,

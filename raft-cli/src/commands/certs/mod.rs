@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use raft_net_tcp::is_user_name;
+use raft_net_tcp::advanced::is_user_name;
 
 #[cfg(not(feature = "tls"))]
 use crate::failure::Failure;

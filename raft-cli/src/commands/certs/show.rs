@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raft_kv_api::{days_until, expires_in};
-use raft_net_tcp::ANY_NODE;
+use raft_net_tcp::advanced::ANY_NODE;
 use raft_net_tcp::tls::CertificateInfo;
 use rcgen::date_time_ymd;
 use serde_json::{Value, json};

@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
+use raft_kv_client::advanced;
 use raft_kv_client::api::{KeyValue, LeaseId, Token};
 use raft_kv_client::{Acquire, Lock, LockError, raw};
 use raft_kv_command_line::quoting::quote;
@@ -418,7 +419,7 @@ fn lost_lock_failure(context: &Context, message: &str) -> Failure {
         return Failure::new(Exit::Rejected, format!("{message}: {reason}"));
     }
 
-    match client.permanent_failure() {
+    match advanced::permanent_failure(&client) {
         Some(cause) => {
             let mut failure = Failure::unavailable(&cause.into());
             failure.message = format!("{message}: {}", failure.message);

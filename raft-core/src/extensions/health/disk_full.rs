@@ -93,24 +93,24 @@ impl Leadership {
     }
 }
 
-impl Raft {
-    /// Tells the node whether the log's disk is too full for more commands.
-    ///
-    /// While the disk is full, a leader rejects proposals with
-    /// [`ProposeError::Full`](crate::ProposeError::Full), and transfers leadership to a voter with
-    /// free space. A follower rejects commands. Terms, votes, no-ops, memberships and snapshots are
-    /// still written, so the driver must reserve space for them.
-    ///
-    /// If the voters with free space are not a quorum, a follower with a full disk still receives
-    /// the commands that its leader had already accepted. These are at most 32 KiB, and their job
-    /// has [`use_reserve`](crate::PersistJob::use_reserve) set. Report a full disk while there is
-    /// still space for these commands and for later votes.
-    ///
-    /// Writes that were handed out before this call must still be completed.
-    pub fn storage_full(&mut self, full: bool) {
-        self.step(|raft| raft.on_storage_full(full));
-    }
+/// Tells the node whether the log's disk is too full for more commands.
+///
+/// While the disk is full, a leader rejects proposals with
+/// [`ProposeError::Full`](crate::ProposeError::Full), and transfers leadership to a voter with
+/// free space. A follower rejects commands. Terms, votes, no-ops, memberships and snapshots are
+/// still written, so the driver must reserve space for them.
+///
+/// If the voters with free space are not a quorum, a follower with a full disk still receives
+/// the commands that its leader had already accepted. These are at most 32 KiB, and their job
+/// has [`use_reserve`](crate::PersistJob::use_reserve) set. Report a full disk while there is
+/// still space for these commands and for later votes.
+///
+/// Writes that were handed out before this call must still be completed.
+pub fn storage_full(raft: &mut Raft, full: bool) {
+    raft.step(|raft| raft.on_storage_full(full));
+}
 
+impl Raft {
     fn on_storage_full(&mut self, full: bool) {
         // When space is free again, allow a snapshot at once: the last one may have failed on the
         // full disk.

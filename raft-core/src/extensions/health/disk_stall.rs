@@ -41,7 +41,7 @@ pub struct Stalls {
     /// The longest stall of a write to the log.
     pub log_ticks: u32,
     /// The longest stall of a disk operation other than a write to the log. See
-    /// [`Raft::set_disk_wait`]. It is at least 1 after a recent [`Event::ReplicationStalled`], so
+    /// [`health::set_disk_wait`](crate::health::set_disk_wait). It is at least 1 after a recent [`Event::ReplicationStalled`], so
     /// that leaders of all versions prefer other targets for a transfer.
     pub driver_ticks: u32,
 }
@@ -56,7 +56,7 @@ impl Stalls {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct DiskStall {
     /// For how long a disk operation of the driver has blocked requests. See
-    /// [`Raft::set_disk_wait`].
+    /// [`health::set_disk_wait`](crate::health::set_disk_wait).
     driver_wait_ticks: u64,
     recent_log_stall: RecentStall,
     recent_driver_stall: RecentStall,
@@ -71,25 +71,25 @@ struct RecentStall {
     forget_at: u64,
 }
 
+/// Reports for how many ticks a stalled disk operation has blocked requests. Pass 0 if there is
+/// no stall. The node monitors log writes itself, so report only other operations, such as
+/// reads by the state machine.
+///
+/// When the stall reaches [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), a
+/// leader steps down, unless no other voter is healthier. Any other node rejects a leadership
+/// transfer, and lets the other voters start an election first.
+pub fn set_disk_wait(raft: &mut Raft, ticks: u32) {
+    raft.disk_stall.driver_wait_ticks = ticks.into();
+}
+
+/// Whether the disk has held up requests for
+/// [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), without any progress.
+#[must_use]
+pub fn is_disk_stalled(raft: &Raft) -> bool {
+    raft.disk_wait_ticks() >= raft.stall_limit_ticks()
+}
+
 impl Raft {
-    /// Reports for how many ticks a stalled disk operation has blocked requests. Pass 0 if there is
-    /// no stall. The node monitors log writes itself, so report only other operations, such as
-    /// reads by the state machine.
-    ///
-    /// When the stall reaches [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), a
-    /// leader steps down, unless no other voter is healthier. Any other node rejects a leadership
-    /// transfer, and lets the other voters start an election first.
-    pub fn set_disk_wait(&mut self, ticks: u32) {
-        self.disk_stall.driver_wait_ticks = ticks.into();
-    }
-
-    /// Whether the disk has held up requests for
-    /// [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), without any progress.
-    #[must_use]
-    pub fn is_disk_stalled(&self) -> bool {
-        self.disk_wait_ticks() >= self.stall_limit_ticks()
-    }
-
     /// Whether a disk operation of the driver has stalled. The node could then win an election, but
     /// not serve requests. With a stalled log, it cannot win, because its vote does not become
     /// durable.
@@ -179,7 +179,7 @@ impl Raft {
 
     /// Steps down if the disk has stalled, and another voter can do better. Returns whether it did.
     pub(crate) fn step_down_if_stalled(&mut self) -> bool {
-        if !self.is_disk_stalled() {
+        if !is_disk_stalled(self) {
             return false;
         }
         let Some(term_start) = self

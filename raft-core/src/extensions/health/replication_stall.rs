@@ -48,39 +48,39 @@ pub(crate) struct StepDowns {
     last_at: u64,
 }
 
+/// Reports that the connection for [bulk](crate::Message::is_bulk) messages to a peer has
+/// broken, timed out or failed to open. A driver with only one connection to each peer need
+/// not call this.
+///
+/// If that keeps happening and no quorum receives the leader's entries, the leader steps down
+/// with [`Event::ReplicationStalled`]. It stays if the other voters could not elect a
+/// successor.
+pub fn bulk_connection_lost(raft: &mut Raft, peer: NodeId) {
+    let now = raft.now;
+    let last = raft.log.last().index;
+    raft.with_peer(peer, |peer| {
+        if peer.match_index < last {
+            let first_at = peer
+                .health
+                .connection_losses
+                .map_or(now, |earlier| earlier.first_at);
+            peer.health.connection_losses = Some(ConnectionLosses {
+                first_at,
+                last_at: now,
+            });
+        }
+    });
+}
+
+/// Whether this node leads, but has been unable to commit for an election timeout since it
+/// [lost connections](crate::health::bulk_connection_lost) for its entries.
+#[must_use]
+pub fn is_replication_stalled(raft: &Raft) -> bool {
+    let timeout = u64::from(raft.config.election_timeout_ticks);
+    raft.is_commit_blocked(|losses| raft.now - losses.first_at >= timeout)
+}
+
 impl Raft {
-    /// Reports that the connection for [bulk](crate::Message::is_bulk) messages to a peer has
-    /// broken, timed out or failed to open. A driver with only one connection to each peer need
-    /// not call this.
-    ///
-    /// If that keeps happening and no quorum receives the leader's entries, the leader steps down
-    /// with [`Event::ReplicationStalled`]. It stays if the other voters could not elect a
-    /// successor.
-    pub fn bulk_connection_lost(&mut self, peer: NodeId) {
-        let now = self.now;
-        let last = self.log.last().index;
-        self.with_peer(peer, |peer| {
-            if peer.match_index < last {
-                let first_at = peer
-                    .health
-                    .connection_losses
-                    .map_or(now, |earlier| earlier.first_at);
-                peer.health.connection_losses = Some(ConnectionLosses {
-                    first_at,
-                    last_at: now,
-                });
-            }
-        });
-    }
-
-    /// Whether this node leads, but has been unable to commit for an election timeout since it
-    /// [lost connections](Self::bulk_connection_lost) for its entries.
-    #[must_use]
-    pub fn is_replication_stalled(&self) -> bool {
-        let timeout = u64::from(self.config.election_timeout_ticks);
-        self.is_commit_blocked(|losses| self.now - losses.first_at >= timeout)
-    }
-
     /// Steps down if replication has stalled, and the others can do without this node. Returns
     /// whether it did.
     pub(crate) fn step_down_if_unable_to_replicate(&mut self) -> bool {

@@ -19,6 +19,7 @@
 //!   asks `must_keep_leadership`.
 
 use crate::extensions::health::slow_members::ENTRIES_PER_MEASUREMENT_MIN;
+use crate::health;
 use crate::raft::Raft;
 use crate::types::{Index, NodeId, Term};
 
@@ -101,7 +102,7 @@ impl Raft {
         };
 
         let predecessor = takeover.predecessor;
-        if self.slow_members().any(|(node, _)| node == predecessor) {
+        if health::slow_members(self).any(|(node, _)| node == predecessor) {
             takeover.report.transfers = 0;
         }
 

@@ -37,7 +37,7 @@ const SLOW_CONFIRMATION_TIMEOUTS: u64 = 3;
 /// writes, the latency is not measured again, and a rate says nothing.
 pub(crate) const ENTRIES_PER_MEASUREMENT_MIN: u64 = 10;
 
-/// The fsync latency and CPU wait time of a node. See [`Raft::set_delays`].
+/// The fsync latency and CPU wait time of a node. See [`health::set_delays`](crate::health::set_delays).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Delays {
@@ -93,7 +93,7 @@ pub(crate) struct OwnDelays {
 }
 
 impl OwnDelays {
-    /// The argument of the last [`Raft::set_delays`].
+    /// The argument of the last [`health::set_delays`](crate::health::set_delays).
     #[inline]
     pub(crate) fn latest(&self) -> Delays {
         self.latest
@@ -125,41 +125,41 @@ struct SlowMember {
     is_confirmed: bool,
 }
 
+/// Reports this node's fsync latency and CPU wait time over about the last second. Without this
+/// call, no member counts as slow.
+///
+/// A member is slow if one of these conditions holds for three election timeouts:
+///
+/// - It waits for a CPU for a third of the time, and runs at no more than two thirds of the
+///   speed that a quorum reaches.
+///
+/// - Its fsyncs take three times as long as a quorum's, and 20 ms longer. With
+///   [`StateMachineKind::OnDisk`], every write waits for the leader's disk, so a difference of
+///   1 ms is enough.
+///
+/// The leader then reports [`Event::MemberSlow`]. If the leader itself is slow, it transfers
+/// leadership to a faster voter. If two transfers in a row do not help, the load probably makes
+/// every leader slow, so the current leader stays for 1,800 election timeouts.
+pub fn set_delays(raft: &mut Raft, delays: Delays) {
+    raft.own_delays.latest = delays;
+}
+
+/// The slow members. Only the leader knows them.
+pub fn slow_members(raft: &Raft) -> impl Iterator<Item = (NodeId, Slowness)> {
+    let all = match &raft.role {
+        Role::Leader(leadership) => Some(&leadership.slow_members.by_node),
+        _ => None,
+    };
+    let confirmed = all
+        .into_iter()
+        .flatten()
+        .filter(|(_, slow)| slow.is_confirmed);
+    confirmed.map(|(node, slow)| (*node, slow.cause))
+}
+
 impl Raft {
-    /// Reports this node's fsync latency and CPU wait time over about the last second. Without this
-    /// call, no member counts as slow.
-    ///
-    /// A member is slow if one of these conditions holds for three election timeouts:
-    ///
-    /// - It waits for a CPU for a third of the time, and runs at no more than two thirds of the
-    ///   speed that a quorum reaches.
-    ///
-    /// - Its fsyncs take three times as long as a quorum's, and 20 ms longer. With
-    ///   [`StateMachineKind::OnDisk`], every write waits for the leader's disk, so a difference of
-    ///   1 ms is enough.
-    ///
-    /// The leader then reports [`Event::MemberSlow`]. If the leader itself is slow, it transfers
-    /// leadership to a faster voter. If two transfers in a row do not help, the load probably makes
-    /// every leader slow, so the current leader stays for 1,800 election timeouts.
-    pub fn set_delays(&mut self, delays: Delays) {
-        self.own_delays.latest = delays;
-    }
-
-    /// The slow members. Only the leader knows them.
-    pub fn slow_members(&self) -> impl Iterator<Item = (NodeId, Slowness)> {
-        let all = match &self.role {
-            Role::Leader(leadership) => Some(&leadership.slow_members.by_node),
-            _ => None,
-        };
-        let confirmed = all
-            .into_iter()
-            .flatten()
-            .filter(|(_, slow)| slow.is_confirmed);
-        confirmed.map(|(node, slow)| (*node, slow.cause))
-    }
-
     pub(crate) fn is_slow_leader(&self) -> bool {
-        self.slow_members().any(|(node, _)| node == self.me().node)
+        slow_members(self).any(|(node, _)| node == self.me().node)
     }
 
     /// How many entries this leader has committed per election timeout since it became slow. None

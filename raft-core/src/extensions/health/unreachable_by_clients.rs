@@ -1,7 +1,7 @@
 //! Keeps leadership away from a node that clients cannot connect to.
 //!
 //! Such an *unusable* node can still replicate and vote, so Raft sees no reason to replace it as
-//! the leader. Only the driver can notice the problem, and reports it with [`Raft::set_unusable`].
+//! the leader. Only the driver can notice the problem, and reports it with [`health::set_unusable`](crate::health::set_unusable).
 //!
 //! # Where it enters the protocol
 //!
@@ -27,14 +27,14 @@ impl ClientReachability {
     }
 }
 
-impl Raft {
-    /// Tells the node whether clients cannot connect to it, for example because its certificate has
-    /// expired.
-    ///
-    /// An unusable leader transfers leadership to a voter that clients can reach. If there is no
-    /// such voter, or if the transfer fails, it remains the leader. An unusable follower waits
-    /// longer before it starts an election.
-    pub fn set_unusable(&mut self, unusable: bool) {
-        self.usability.is_unusable = unusable;
-    }
+/// Tells the node whether clients cannot connect to it, for example because its certificate has
+/// expired.
+///
+/// An unusable leader transfers leadership to a voter that clients can reach. If there is no
+/// such voter, or if the transfer fails, it remains the leader. An unusable follower waits
+/// longer before it starts an election.
+pub fn set_unusable(raft: &mut Raft, unusable: bool) {
+    raft.usability.is_unusable = unusable;
 }
+
+impl Raft {}

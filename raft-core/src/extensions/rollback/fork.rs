@@ -133,21 +133,21 @@ impl ForkState {
     }
 }
 
-impl Raft {
-    /// Looks for proof of [split brain](crate#rollbacks) in an envelope from a non-member, which
-    /// the driver does not pass to [`receive`](Self::receive).
-    ///
-    /// This affects only a node that is the sole voter in its membership. Such a node may have
-    /// started from a copy of its disk from before the cluster grew, and then knows none of the
-    /// current members. The driver must have authenticated the sender as a node.
-    pub fn check_for_fork(&mut self, envelope: &Envelope) {
-        self.step(|raft| {
-            if raft.check_envelope(envelope).is_ok() {
-                raft.stop_if_superseded(envelope);
-            }
-        });
-    }
+/// Looks for proof of [split brain](crate#rollbacks) in an envelope from a non-member, which
+/// the driver does not pass to [`receive`](Raft::receive).
+///
+/// This affects only a node that is the sole voter in its membership. Such a node may have
+/// started from a copy of its disk from before the cluster grew, and then knows none of the
+/// current members. The driver must have authenticated the sender as a node.
+pub fn check_for_fork(raft: &mut Raft, envelope: &Envelope) {
+    raft.step(|raft| {
+        if raft.check_envelope(envelope).is_ok() {
+            raft.stop_if_superseded(envelope);
+        }
+    });
+}
 
+impl Raft {
     /// Stops a sole voter if the envelope shows an election or a commit that it had no part in.
     #[inline]
     pub(crate) fn stop_if_superseded(&mut self, envelope: &Envelope) {

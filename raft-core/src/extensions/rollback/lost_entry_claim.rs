@@ -116,72 +116,72 @@ impl HardState {
     }
 }
 
+/// The [claim](HardState::claim), while the log lacks entries that this node once had.
+#[inline]
+#[must_use]
+pub fn claim(raft: &Raft) -> Option<LogId> {
+    raft.claim.entry
+}
+
+/// Repairs the log by appending lost entries, on a node that has a [claim](HardState::claim)
+/// and no leader. Returns whether the entries were appended.
+///
+/// The entries may come from any node, even from partly corrupt files. They need not be the
+/// entries that this node had, because any log that is at least as up-to-date ends the claim.
+/// But the caller must know that they followed `prev` in some node's log.
+///
+/// Nothing changes if this log lacks `prev`, if the entries contradict committed entries or
+/// have a later term than this node, or if the disk is full.
+pub fn repair_entries(raft: &mut Raft, prev: LogId, entries: Entries) -> bool {
+    raft.step(|raft| {
+        let is_possible = |id: LogId| id.term > Term::ZERO && id.term <= raft.term;
+        if !raft.may_repair()
+            || raft.disk_full.is_full()
+            || !raft.log.contains(prev)
+            || !are_contiguous(prev, &entries, is_possible)
+            || raft.check_append(prev, &entries).is_err()
+        {
+            return false;
+        }
+
+        let new = raft.skip_existing_entries(prev, entries);
+        // Enter a new term before replacing entries. A leader of this term may have sent them,
+        // and would go on counting their acknowledgements.
+        let last = raft.log.last().index;
+        if new.first().is_some_and(|first| first.id.index <= last) {
+            raft.become_follower(raft.term.next(), None);
+        }
+
+        raft.append_new_entries(new);
+        true
+    })
+}
+
+/// Replaces the log with a snapshot of any node, on a node that has a claim and no leader.
+/// Returns whether it did.
+///
+/// The file must be complete and durable, as for a
+/// [`InstallSnapshot`](crate::Message::InstallSnapshot). Nothing changes if the log contains
+/// the snapshot's last entry, or has committed later ones.
+pub fn repair_snapshot(raft: &mut Raft, snapshot: Snapshot) -> bool {
+    raft.step(|raft| {
+        let last = snapshot.last;
+        let is_wanted = raft.may_repair()
+            && last.index > raft.commit
+            && !raft.log.contains(last)
+            && last.term <= raft.term
+            && snapshot.is_valid()
+            && raft.check_snapshot(&snapshot).is_ok();
+
+        if is_wanted {
+            raft.replace_log(snapshot);
+            raft.end_claim_if_log_restored();
+        }
+        is_wanted
+    })
+}
+
 impl Raft {
-    /// The [claim](HardState::claim), while the log lacks entries that this node once had.
-    #[inline]
-    #[must_use]
-    pub fn claim(&self) -> Option<LogId> {
-        self.claim.entry
-    }
-
-    /// Repairs the log by appending lost entries, on a node that has a [claim](HardState::claim)
-    /// and no leader. Returns whether the entries were appended.
-    ///
-    /// The entries may come from any node, even from partly corrupt files. They need not be the
-    /// entries that this node had, because any log that is at least as up-to-date ends the claim.
-    /// But the caller must know that they followed `prev` in some node's log.
-    ///
-    /// Nothing changes if this log lacks `prev`, if the entries contradict committed entries or
-    /// have a later term than this node, or if the disk is full.
-    pub fn repair_entries(&mut self, prev: LogId, entries: Entries) -> bool {
-        self.step(|raft| {
-            let is_possible = |id: LogId| id.term > Term::ZERO && id.term <= raft.term;
-            if !raft.may_repair()
-                || raft.disk_full.is_full()
-                || !raft.log.contains(prev)
-                || !are_contiguous(prev, &entries, is_possible)
-                || raft.check_append(prev, &entries).is_err()
-            {
-                return false;
-            }
-
-            let new = raft.skip_existing_entries(prev, entries);
-            // Enter a new term before replacing entries. A leader of this term may have sent them,
-            // and would go on counting their acknowledgements.
-            let last = raft.log.last().index;
-            if new.first().is_some_and(|first| first.id.index <= last) {
-                raft.become_follower(raft.term.next(), None);
-            }
-
-            raft.append_new_entries(new);
-            true
-        })
-    }
-
-    /// Replaces the log with a snapshot of any node, on a node that has a claim and no leader.
-    /// Returns whether it did.
-    ///
-    /// The file must be complete and durable, as for a
-    /// [`InstallSnapshot`](crate::Message::InstallSnapshot). Nothing changes if the log contains
-    /// the snapshot's last entry, or has committed later ones.
-    pub fn repair_snapshot(&mut self, snapshot: Snapshot) -> bool {
-        self.step(|raft| {
-            let last = snapshot.last;
-            let is_wanted = raft.may_repair()
-                && last.index > raft.commit
-                && !raft.log.contains(last)
-                && last.term <= raft.term
-                && snapshot.is_valid()
-                && raft.check_snapshot(&snapshot).is_ok();
-
-            if is_wanted {
-                raft.replace_log(snapshot);
-                raft.end_claim_if_log_restored();
-            }
-            is_wanted
-        })
-    }
-
     /// Whether this node lacks entries, and knows no leader that sends them.
     fn may_repair(&self) -> bool {
         self.claim.is_active() && self.leader.is_none() && self.may_replace_log()

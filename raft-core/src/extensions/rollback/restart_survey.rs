@@ -8,12 +8,12 @@
 //! - If its acknowledgement may still commit an entry, the leader has that entry.
 //!
 //! So the node promises nothing until all other voters have responded. Then it votes as if it had
-//! the best of their logs, and had voted in the latest of their terms. Both waits are limited by
+//! the best of their logs, and had voted in the latest of their terms. Both waits are limited: see
 //! [`Config::survey_timeout_ticks`](crate::Config::survey_timeout_ticks). The idea is that of the
 //! recovery protocol in Liskov and Cowling, *Viewstamped Replication Revisited*, §4.3.
 //!
 //! A voter that has long been dead would delay each restart by that timeout. So the driver may
-//! [report](Raft::report_silences) how long the responding voters have missed it already.
+//! [report](crate::repair::report_silences) how long the responding voters have missed it already.
 //!
 //! # Where it enters the protocol
 //!
@@ -22,7 +22,7 @@
 //!   the timeouts. `raft-core/src/raft.rs::ticks_until_deadline` wakes the driver for that.
 //! - `raft-core/src/step.rs::dispatch` calls `on_survey_request`, and
 //!   `raft-core/src/step.rs::on_response` calls `on_survey_response`.
-//! - `raft-core/src/step.rs::on_envelope` and `raft-core/src/raft.rs::report_silences` record which
+//! - `raft-core/src/step.rs::on_envelope` and `raft-core/src/repair.rs::report_silences` record which
 //!   voters are silent.
 //! - `raft-core/src/election/voter.rs::check_up_to_date` calls `Survey::allows_vote_for`, and
 //!   `raft-core/src/election/voter.rs::check_vote` calls `Survey::may_have_voted_in`. Both can
@@ -40,8 +40,13 @@ use alloc::vec::Vec;
 use crate::effect::{Effect, Event};
 use crate::message::{LogReport, Message, RequestId};
 use crate::raft::Raft;
+use crate::repair;
 use crate::role::Role;
 use crate::types::{LogId, MemberId, NodeId, Term};
+
+/// The voter with the most up-to-date log gets at least this many election timeouts to be elected,
+/// however short the survey timeout is. Its own timer alone can take two.
+const BEST_LOG_ELECTION_TIMEOUTS_MIN: u64 = 5;
 
 /// The survey after a restart: its phase, and the terms and logs that the other voters have
 /// reported.
@@ -168,19 +173,19 @@ impl Survey {
     }
 }
 
+/// The voters that have not responded to the [survey](crate#rollbacks) after this node's
+/// restart. While there are any, the node neither votes nor follows a leader.
+#[must_use]
+pub fn awaited_voters(raft: &Raft) -> Vec<MemberId> {
+    let SurveyPhase::AwaitingResponses(round) = &raft.survey.phase else {
+        return Vec::new();
+    };
+
+    let is_silent = |voter: &MemberId| !round.responders.contains(&voter.node);
+    raft.other_voters().filter(is_silent).collect()
+}
+
 impl Raft {
-    /// The voters that have not responded to the [survey](crate#rollbacks) after this node's
-    /// restart. While there are any, the node neither votes nor follows a leader.
-    #[must_use]
-    pub fn awaited_voters(&self) -> Vec<MemberId> {
-        let SurveyPhase::AwaitingResponses(round) = &self.survey.phase else {
-            return Vec::new();
-        };
-
-        let is_silent = |voter: &MemberId| !round.responders.contains(&voter.node);
-        self.other_voters().filter(is_silent).collect()
-    }
-
     pub(crate) fn begin_survey(&mut self) {
         if self.config.effective_survey_timeout_ticks() == 0 || self.other_voters().next().is_none()
         {
@@ -268,7 +273,7 @@ impl Raft {
             let overdue = round.silence.overdue_by_responder.get(responder);
             overdue.is_some_and(|overdue| overdue.contains(voter))
         };
-        self.awaited_voters().iter().all(|voter| {
+        awaited_voters(self).iter().all(|voter| {
             let mut responders = round.responders.iter();
             !round.silence.heard_from.contains(voter)
                 && responders.all(|responder| has_missed(responder, voter))
@@ -279,7 +284,9 @@ impl Raft {
         let mut report = Box::<LogReport>::default();
         // Report this log only to a current or former member. A node that has never known the
         // sender may be an old copy, whose log must not restrict the sender's votes.
-        if self.may_know_as_member(from.node) || self.membership().removed().contains(&from.node) {
+        if repair::may_know_as_member(self, from.node)
+            || self.membership().removed().contains(&from.node)
+        {
             report.last = self.log.last();
             report.committed = self.last_committed();
             report.leader = self.leader_node();
@@ -328,7 +335,7 @@ impl Raft {
 
     /// Ends the round if all voters have responded.
     fn continue_survey(&mut self) {
-        if !self.awaited_voters().is_empty() {
+        if !awaited_voters(self).is_empty() {
             return;
         }
 
@@ -348,7 +355,7 @@ impl Raft {
         match self.survey.phase {
             SurveyPhase::Finished => {}
             SurveyPhase::AwaitingResponses(ref round) if self.has_round_timed_out(round) => {
-                for member in self.awaited_voters() {
+                for member in awaited_voters(self) {
                     self.outbox
                         .push(Effect::Event(Event::VoterSilent { member }));
                 }
@@ -366,10 +373,13 @@ impl Raft {
                 // Count only the time without a leader, because a leader may need any time to send
                 // the missing entries.
                 let leaderless_ticks = self.now - since.max(self.election_timer.leader_heard_at);
+                let timeout = self.config.effective_survey_timeout_ticks().max(
+                    BEST_LOG_ELECTION_TIMEOUTS_MIN * u64::from(self.config.election_timeout_ticks),
+                );
 
                 if self.log.last() >= last {
                     self.survey.phase = SurveyPhase::Finished;
-                } else if leaderless_ticks >= self.config.effective_survey_timeout_ticks() {
+                } else if leaderless_ticks >= timeout {
                     self.outbox
                         .push(Effect::Event(Event::BestLogAbandoned { last }));
                     self.enter_survey_phase(SurveyPhase::Finished);

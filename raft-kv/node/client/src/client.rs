@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::mpsc::UnboundedReceiver;
-use raft_net_tcp::{OnlyTls, Plain, Transport, Tunnels};
+use raft_net_tcp::advanced::OnlyTls;
+use raft_net_tcp::{Plain, Transport, Tunnels};
 use raft_node_protocol::Protocol;
 #[cfg(feature = "tls")]
 use raft_node_protocol::access::Caller;
@@ -145,6 +146,12 @@ pub enum ConnectError {
     /// A token was given without TLS, so others could read it in transit.
     #[error("a token needs TLS: also give the directory with the ca.crt of the cluster")]
     TokenWithoutTls,
+    /// The client was created outside of a tokio runtime.
+    #[error(
+        "a client must be created inside a tokio runtime; a blocking program needs a multi-thread runtime, which renews its \
+         locks and leases between the calls of `block_on`"
+    )]
+    NoRuntime,
 }
 
 /// Loads the certificates in a directory. Returns their TLS transport, and the user that they
@@ -219,7 +226,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// See [`ConnectError`].
     ///
     /// # Panics
-    /// Outside a tokio runtime with timers and I/O.
+    /// If the tokio runtime has no timers or no I/O.
     pub fn connect<E>(
         endpoints: impl IntoIterator<Item = E>,
         mut options: Options,
@@ -284,6 +291,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             return Err(ConnectError::BadEndpoint {
                 endpoint: endpoint.clone(),
             });
+        }
+        if tokio::runtime::Handle::try_current().is_err() {
+            return Err(ConnectError::NoRuntime);
         }
 
         let seed = options

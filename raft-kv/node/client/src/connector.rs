@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_net_tcp::advanced::connect_and_wait;
 use raft_net_tcp::{
     CloseReason, ConnectError, Dial, Link, Local, NetworkConfig, ProcessIdentity, Refusal, Role,
     Transport,
@@ -166,7 +167,12 @@ async fn connect_with_extra_attempts(
 ) -> Result<(Link, Duration), ConnectError> {
     let attempt = || {
         let (dial, address, started_at) = (dial.clone(), address.to_owned(), Instant::now());
-        async move { Ok((dial.connect_and_wait(&address).await?, started_at.elapsed())) }
+        async move {
+            Ok((
+                connect_and_wait(&dial, &address).await?,
+                started_at.elapsed(),
+            ))
+        }
     };
 
     let mut first = pin!(attempt());

@@ -7,7 +7,9 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use raft_log::{Files, Reader, SUPERBLOCK, SnapshotReadError, Snapshots};
+use raft_log::advanced;
+use raft_log::advanced::SUPERBLOCK;
+use raft_log::{Files, Reader, SnapshotReadError, Snapshots};
 use raft_node_replica::{Backend, Corruption, DiskEvent, type_conversions};
 
 use crate::scrub::{members_file_finding, verify_members_file};
@@ -102,12 +104,12 @@ impl<D: BackendFiles> NodeFiles<D> {
     }
 
     fn deleted_segments(&self) -> impl Iterator<Item = Corruption> {
-        let segments = self.reader.segment_files().into_iter();
+        let segments = advanced::segment_files(&self.reader).into_iter();
         let lost = segments.filter(|path| {
             let opened = self.files.open_read(path);
             opened.is_err_and(|error| error.kind() == ErrorKind::NotFound)
                 // Skip a segment that log compaction has removed meanwhile.
-                && self.reader.segment_files().contains(path)
+                && advanced::segment_files(&self.reader).contains(path)
         });
         lost.map(|path| {
             let what = format!("{}: it was deleted or moved", path.display());

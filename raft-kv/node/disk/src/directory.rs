@@ -6,10 +6,9 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use raft_core::{Boot, Incarnation, LogId, MemberId, NodeId};
-use raft_log::{
-    Files, Log, OpenError, Options, Reader, Recovery, SnapshotReader, TrimmedTail, peek_identity,
-    peek_identity_with,
-};
+use raft_log::advanced;
+use raft_log::advanced::{peek_identity, peek_identity_with};
+use raft_log::{Files, Log, OpenError, Options, Reader, Recovery, SnapshotReader, TrimmedTail};
 use raft_node_machine::cluster_creation_time::incarnation_at;
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
@@ -59,7 +58,7 @@ pub fn open<D: BackendFiles>(
 
     // Check the superblock and the file `members` first, because startup rewrites them whether they
     // are corrupt or not.
-    let superblock = raft_log::check_superblock(files, dir)
+    let superblock = raft_log::advanced::check_superblock(files, dir)
         .err()
         .filter(|error| matches!(error, OpenError::Corrupt { .. }));
     let members = verify_members_file(files, dir, false).and_then(Result::err);
@@ -80,7 +79,7 @@ pub fn open<D: BackendFiles>(
     // Let the log release disk space if little is free, because compaction needs space for a
     // snapshot.
     if let Some(free_bytes) = measure_disk_space(dir).free_bytes {
-        let returned = directory.log.return_space(free_bytes);
+        let returned = advanced::return_space(&mut directory.log, free_bytes);
         returned.map_err(|source| DirectoryError::Open {
             dir: dir.to_path_buf(),
             source,
@@ -103,7 +102,7 @@ pub fn load<D: BackendFiles<F>, F: Files>(
 ) -> Result<(Directory<D, F>, Option<LoadedState>), DirectoryError> {
     // Keep the log's obsolete files for now: if the state turns out to be corrupt, `recover` can
     // use them.
-    options.defers_cleanup = true;
+    options.advanced.defers_cleanup = true;
 
     let new_incarnation = || incarnation;
     let mut repairs = 0;
@@ -122,7 +121,7 @@ pub fn load<D: BackendFiles<F>, F: Files>(
             directory.corrupt_files.clone_from(&corrupt_files);
             let loaded = load_state(files, &directory, dir, backend)?;
 
-            let cleaned = directory.log.clean_up();
+            let cleaned = advanced::clean_up(&mut directory.log);
             cleaned.map_err(|source| DirectoryError::Open {
                 dir: dir.to_path_buf(),
                 source,

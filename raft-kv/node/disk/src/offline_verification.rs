@@ -63,7 +63,7 @@ impl Findings {
         let mut findings = Self::default();
 
         let errors = match log {
-            Ok(_) => Vec::from_iter(raft_log::check_superblock(&OsFiles, dir).err()),
+            Ok(_) => Vec::from_iter(raft_log::advanced::check_superblock(&OsFiles, dir).err()),
             Err(_) => inspection.corrupt_files(),
         };
         let errors = || log.err().into_iter().chain(&errors);

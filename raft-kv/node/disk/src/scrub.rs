@@ -4,6 +4,7 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
+use raft_log::advanced;
 use raft_log::{Files, OpenError, Reader, SnapshotId, SnapshotReadError, Snapshots};
 use raft_node_replica::{Backend, Corruption, type_conversions};
 
@@ -59,7 +60,8 @@ impl<D: BackendFiles> NodeFiles<D> {
         }
 
         // The log's files are the superblock, the segments and the snapshot.
-        let log_files = 1 + self.reader.segment_files().len() + self.reader.snapshot().iter().len();
+        let log_files =
+            1 + advanced::segment_files(&self.reader).len() + self.reader.snapshot().iter().len();
         let corrupt_files = scrub_log(&self.reader, &self.snapshots, |bytes| {
             observer.add_bytes(bytes)
         });
@@ -74,13 +76,13 @@ impl<D: BackendFiles> NodeFiles<D> {
 }
 
 /// Scrubs the superblock, the segments and the snapshot, and returns the corruption of each. `pace`
-/// limits the rate, as for [`Reader::scrub`].
+/// limits the rate, as for [`advanced::scrub`].
 pub fn scrub_log<F: Files>(
     reader: &Reader<F>,
     snapshots: &Snapshots<F>,
     mut pace: impl FnMut(u64) -> bool,
 ) -> Vec<Corruption> {
-    let errors = reader.scrub(&mut pace);
+    let errors = advanced::scrub(reader, &mut pace);
     let mut corrupt_files: Vec<_> = errors.iter().filter_map(log_corruption).collect();
 
     if let Some(id) = reader.snapshot()
@@ -246,7 +248,7 @@ mod tests {
             backend: (),
             has_members_file: false,
         };
-        let mut log_files = node.reader.segment_files();
+        let mut log_files = advanced::segment_files(&node.reader);
         log_files.extend(
             fs::read_dir(dir)
                 .unwrap()

@@ -30,7 +30,7 @@ pub enum ThreadRole {
 }
 
 thread_local! {
-    static ROLE: Cell<ThreadRole> = Cell::new(if raft_log::is_log_thread() {
+    static ROLE: Cell<ThreadRole> = Cell::new(if raft_log::advanced::is_log_thread() {
         ThreadRole::Log
     } else {
         ThreadRole::Reader

@@ -51,7 +51,8 @@ pub use replica::events::{
 };
 pub use replica::persist::encode_fallback;
 pub use replica::start::{
-    ClusterOrigin, REPLACE_AFTER, RecoveredDisk, ReplicaConfig, ReplicaError, StartParams,
+    ClusterOrigin, REPLACE_AFTER, RecoveredDisk, ReplicaConfig, ReplicaError,
+    SURVEY_ELECTION_TIMEOUTS, StartParams,
 };
 pub use wire::PeerMessage;
 

@@ -14,7 +14,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_core::{Index, LogId, NodeId, Raft, Term};
+use raft_core::{Index, LogId, NodeId, Raft, Term, repair};
 use raft_node_machine::wire::SnapshotFile;
 
 use crate::wire::{EntryRun, Inventory};
@@ -76,7 +76,7 @@ impl LocalLog {
 
         Self {
             term: raft.term(),
-            claim: raft.claim(),
+            claim: repair::claim(raft),
             commit: id_at(raft.commit()),
             term_ends,
         }

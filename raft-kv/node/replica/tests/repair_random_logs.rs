@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
 use raft_core::{LogId, NodeId};
+use raft_log::advanced::SUPERBLOCK;
 use raft_log::salvage::{Remains, Salvage};
-use raft_log::{Batch, Log, Options, Record, RecordId, SUPERBLOCK};
+use raft_log::{Batch, Log, Options, Record, RecordId};
 use raft_log_sim::SimDisk;
 use raft_node_replica::repair_route::{Inventories, LocalLog};
 use raft_node_replica::wire::{EntryRun, Inventory, ListedSnapshot};
@@ -21,7 +22,7 @@ fn dir() -> &'static Path {
 fn options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 4096;
-    options.background = false;
+    options.advanced.background = false;
     options.identity = b"node".to_vec();
     options
 }

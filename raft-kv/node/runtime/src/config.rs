@@ -8,9 +8,9 @@ use std::time::Duration;
 use raft_core::{Config, ConfigError, NodeId, SnapshotPolicy};
 use raft_net_tcp::Tunnels;
 use raft_node_protocol::Advisor;
-use raft_node_replica::REPLACE_AFTER;
 use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use raft_node_replica::ticks::TICK;
+use raft_node_replica::{REPLACE_AFTER, SURVEY_ELECTION_TIMEOUTS};
 
 use crate::launch::check_settings;
 use crate::port::custom_transport::CustomTransport;
@@ -315,8 +315,10 @@ impl NodeConfig {
     /// The [survey timeout](Self::survey_timeout), or its default.
     #[must_use]
     pub fn effective_survey_timeout(&self) -> Duration {
-        self.survey_timeout
-            .unwrap_or(self.election_timeout.saturating_mul(5))
+        self.survey_timeout.unwrap_or(
+            self.election_timeout
+                .saturating_mul(SURVEY_ELECTION_TIMEOUTS),
+        )
     }
 
     /// Builds the `raft-core` configuration. `seed` randomizes the election timeouts.

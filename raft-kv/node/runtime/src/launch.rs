@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{Identity, Index, NodeId};
-use raft_net_tcp::{BindError, Listener, Secured};
+use raft_net_tcp::advanced::Secured;
+use raft_net_tcp::{BindError, Listener};
 use raft_node_disk::{
     BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch_entries,
     output_hashes_file,

@@ -30,7 +30,9 @@ async fn a_database_backup_is_restored_as_a_new_cluster() {
 
     new.nodes.restore(&backup).unwrap();
     for config in (0..3).flat_map(|node| [old.config(node), new.config(node)]) {
-        let identity = raft_log::peek_identity(&config.data_dir).unwrap().unwrap();
+        let identity = raft_log::advanced::peek_identity(&config.data_dir)
+            .unwrap()
+            .unwrap();
         assert_eq!(
             decode_identity(identity.into()).unwrap().kind,
             StateKind::Database
@@ -189,7 +191,7 @@ async fn verifying_backups_may_take_longer_than_the_timeout() {
 async fn a_start_removes_temporary_backup_copies_left_by_a_crash() {
     let mut cluster = Cluster::new(1).started().await;
     cluster.stop(0).await;
-    let identity = raft_log::peek_identity(&cluster.config(0).data_dir).unwrap();
+    let identity = raft_log::advanced::peek_identity(&cluster.config(0).data_dir).unwrap();
     let identity = decode_identity(identity.unwrap().into()).unwrap();
     let temporary = format!("raft-backup.{:016x}/database", identity.incarnation.0);
     let dirs = [

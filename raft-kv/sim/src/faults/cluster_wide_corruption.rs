@@ -4,8 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use fastrand::Rng;
+use raft_core::repair;
+use raft_log::SnapshotId;
+use raft_log::advanced::SUPERBLOCK;
 use raft_log::salvage::{End, Salvage};
-use raft_log::{SUPERBLOCK, SnapshotId};
 use raft_log_sim::{SimDisk, records};
 
 use super::Fault;
@@ -229,7 +231,7 @@ impl<A: App> World<A> {
                 .missing_repair_data()
                 .is_some_and(|missing| missing.silent_nodes.is_empty());
             check_invariant(
-                raft.claim().is_none() || is_explained,
+                repair::claim(raft).is_none() || is_explained,
                 NODES_REPAIR_EACH_OTHER,
                 || {
                     let node = host + 1;

@@ -6,7 +6,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use raft_core::{Incarnation, Index};
 use raft_kv_files::data::Catalog;
-use raft_log::{SUPERBLOCK, WriteError};
+use raft_log::WriteError;
+use raft_log::advanced;
+use raft_log::advanced::SUPERBLOCK;
 use raft_log_sim::SimDisk;
 use raft_node_disk::{DirectoryError, NoRepair};
 use raft_node_replica::{Corruption, DiskEvent};
@@ -229,7 +231,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        match process.log.retire_segments() {
+        match advanced::retire_segments(&mut process.log) {
             Ok(last) => process
                 .inbox
                 .disk

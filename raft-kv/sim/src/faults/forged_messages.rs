@@ -2,7 +2,7 @@
 
 use raft_core::{
     Boot, Entry, Envelope, Incarnation, LogId, MemberId, Message, NodeId, Payload, Raft, RequestId,
-    Sender, Term,
+    Sender, Term, repair,
 };
 
 use crate::app::App;
@@ -35,7 +35,7 @@ impl<A: App> World<A> {
         // it.
         let is_member = |node: NodeId| {
             let mut memberships = self.checks.possible_memberships();
-            raft.may_know_as_member(node)
+            repair::may_know_as_member(raft, node)
                 || raft.leader() == Some(node)
                 || memberships.any(|all| all.member(node).is_some())
         };

@@ -2,7 +2,7 @@
 //! [`Setup::is_orchestrated`](crate::Setup::is_orchestrated), and their checks (L13, L14).
 
 use fastrand::Rng;
-use raft_core::{Boot, MemberId, NodeId};
+use raft_core::{Boot, MemberId, NodeId, health};
 use raft_net_tcp::Hello;
 use raft_node_replica::{MemberCommand, standbys, type_conversions};
 
@@ -77,7 +77,7 @@ impl<A: App> World<A> {
         self.run_until(self.now() + timeout * 4)?;
         self.wait_for(timeout * (FIT_TIMEOUTS_MAX + 20), L13, |world| {
             let raft = world.leading_raft(hosts);
-            raft.is_some_and(|raft| raft.preferred_leaders().next().is_none())
+            raft.is_some_and(|raft| health::preferred_leaders(raft).next().is_none())
         })
     }
 
@@ -96,7 +96,7 @@ impl<A: App> World<A> {
         // A leader remembers for a long time that a voter was slow, or that its disk has stalled.
         let is_preferred = |node: NodeId| node == preferred.node;
         let raft = self.leading_raft(intact_hosts);
-        if !raft.is_some_and(|raft| raft.preferred_leaders().any(is_preferred)) {
+        if !raft.is_some_and(|raft| health::preferred_leaders(raft).any(is_preferred)) {
             return Ok(());
         }
 

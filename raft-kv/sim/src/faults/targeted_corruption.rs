@@ -1,6 +1,7 @@
 //! Aims corruption at the positions where a log is hardest to read: truncations, changes of term,
 //! and borders of segments. Random corruption seldom hits them on several nodes at once.
 
+use raft_log::advanced;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -172,7 +173,7 @@ impl<A: App> World<A> {
             // The replica does not learn of the retirement, so the earlier segments stay.
             if let Some(process) = &mut self.hosts[leader].process
                 && rng.u8(0..4) > 0
-                && let Err(error) = process.log.retire_segments()
+                && let Err(error) = advanced::retire_segments(&mut process.log)
             {
                 self.write_failed(leader, &error.to_string())?;
             }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_kv_api::wire::DecodeError;
-use raft_net_tcp::{
-    CloseReason, Connection, Event as NetEvent, Frame, Hello, Policy, Refusal, Role,
-};
+use raft_net_tcp::advanced::{Connection, Event as NetEvent};
+use raft_net_tcp::{CloseReason, Frame, Hello, Policy, Refusal, Role};
 use raft_node_protocol::wire::kind;
 use raft_node_replica::wire::decode_envelope;
 use raft_node_replica::{PeerEvent, type_conversions};

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use raft_core::NodeId;
 use raft_kv_api::wire;
-use raft_net_tcp::{Connection, Local, ProcessIdentity, Role};
+use raft_net_tcp::advanced::Connection;
+use raft_net_tcp::{Local, ProcessIdentity, Role};
 
 use crate::app::App;
 use crate::network::{Endpoint, Link, LinkEnd, LinkId, Packet, Path, Pipe, Side};

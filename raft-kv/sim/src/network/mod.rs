@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use raft_core::NodeId;
-use raft_net_tcp::{Connection, Hello, ProcessIdentity, Role};
+use raft_net_tcp::advanced::Connection;
+use raft_net_tcp::{Hello, ProcessIdentity, Role};
 use raft_node_runtime::UnverifiedConnection;
 
 use crate::event_queue::Time;

@@ -4,7 +4,8 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use raft_core::NodeId;
-use raft_net_tcp::{Connection, Hello, Role};
+use raft_net_tcp::advanced::Connection;
+use raft_net_tcp::{Hello, Role};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{ContactedNode, PeerEvent};
 

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use raft_core::{FetchJob, Index, JobId, MemberId};
+use raft_log::advanced;
 use raft_log::writer::OwnedBatch;
 use raft_log::{Batch, Log, Space, WriteError};
 use raft_log_sim::SimDisk;
@@ -276,7 +277,7 @@ pub(crate) fn commit(log: &mut Log<SimDisk>, batches: &[OwnedBatch]) -> Result<(
         .iter()
         .all(|unit| unit.use_reserve || unit.records.is_empty())
     {
-        batch.use_reserve();
+        advanced::use_reserve(&mut batch);
     }
     log.commit(&batch)
 }

@@ -202,7 +202,7 @@ impl<A: App> World<A> {
         options.segment_bytes = self.setup.tuning.segment_bytes;
         options.record_bytes_max = 4096;
         // A thread would make the run depend on the machine.
-        options.background = false;
+        options.advanced.background = false;
         options
     }
 
@@ -643,7 +643,7 @@ fn starts_of_terms(disk: &RecoveredDisk) -> Vec<LogId> {
 
 #[cfg(test)]
 mod tests {
-    use raft_log::SUPERBLOCK;
+    use raft_log::advanced::SUPERBLOCK;
     use raft_log::inspect::Inspection;
 
     use super::*;

@@ -169,9 +169,9 @@ pub(crate) fn next_action<S: Backend, W, R>(
 
 /// The CPU wait that a process measures if it is always busy, and waits for `late` before each 5 ms
 /// of work.
-fn measured_cpu_wait(late: Duration) -> raft_core::CpuWait {
+fn measured_cpu_wait(late: Duration) -> raft_core::health::CpuWait {
     let slowdown_percent = late.as_millis() * 100 / 5;
-    raft_core::CpuWait {
+    raft_core::health::CpuWait {
         time_percent: (100 * slowdown_percent / (100 + slowdown_percent)) as u8,
         slowdown_percent: slowdown_percent as u16,
     }

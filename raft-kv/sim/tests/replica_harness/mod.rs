@@ -188,7 +188,7 @@ pub fn log_options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 4096;
     options.record_bytes_max = 1024;
-    options.background = false;
+    options.advanced.background = false;
     options
 }
 

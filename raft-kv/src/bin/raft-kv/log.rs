@@ -10,11 +10,11 @@ use std::path::Path;
 use raft_core::Index;
 use raft_kv_api::{counted, escape_json};
 use raft_kv_state::{ItemIds, Settings, Store};
+use raft_log::advanced::peek_identity;
 use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::salvage::Remains;
 use raft_log::{
     OpenError, OsFiles, OwnedRecord, Position, ReadError, SnapshotReadError, SnapshotReader,
-    peek_identity,
 };
 use raft_node_disk::offline_verification::{Findings, IntactLog};
 use raft_node_disk::{halt_file, restored_state};

@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crc32c::crc32c;
-use raft_net_tcp::{
-    Connection, Event, Frame, HEADER_BYTES, Local, PREAMBLE, ProcessIdentity, Refusal, Role,
-    Versions,
-};
+use raft_net_tcp::advanced::{Connection, Event, PREAMBLE};
+use raft_net_tcp::{Frame, HEADER_BYTES, Local, ProcessIdentity, Refusal, Role, Versions};
 
 use super::FIXED_BYTES;
 use crate::input::{numbered, split_number};

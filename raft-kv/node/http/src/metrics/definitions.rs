@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use raft_core::Slowness;
+use raft_core::health::Slowness;
 use raft_node_protocol::FileKind;
 use raft_node_runtime::monitoring::{
     BudgetMetrics, Histogram, NodeMetrics, PeerMetrics, TaskMetrics,

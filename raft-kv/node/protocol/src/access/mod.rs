@@ -37,7 +37,7 @@ pub const NAME_BYTES_MAX: usize = 63;
 
 /// Checks the name of a user or a role: 1 to 63 ASCII letters, digits and signs of `-_.@:/+=`, with
 /// no `-` at the start. Such a name needs no quotes in a shell, a log or an HTTP header. Only
-/// [some names](raft_net_tcp::is_user_name) fit into a certificate.
+/// [some names](raft_net_tcp::advanced::is_user_name) fit into a certificate.
 ///
 /// # Errors
 /// Returns a message that explains the rules for names.

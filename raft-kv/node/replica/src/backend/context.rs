@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use raft_core::{ClusterId, Entries, Entry, Index, LogId, MemberId, Raft, RoleName};
+use raft_core::{ClusterId, Entries, Entry, Index, LogId, MemberId, RoleName, repair, tuning};
 
 use super::{
     Backend, IncomingSnapshot, SnapshotReceiveError, SnapshotRequest, SnapshotStateStatus,
@@ -83,7 +83,7 @@ impl<B: Backend> Context<'_, B> {
 
     /// Whether the log has lost entries to corruption, and has not recovered them yet.
     pub fn has_claim(&self) -> bool {
-        self.local.raft().and_then(Raft::claim).is_some()
+        self.local.raft().and_then(repair::claim).is_some()
     }
 
     /// Whether the data directory durably records that this node belongs to the cluster.
@@ -182,14 +182,14 @@ impl<B: Backend> Context<'_, B> {
     /// Requests a new snapshot to replace the snapshot at `last`, which depends on a corrupt file.
     pub fn replace_corrupt_snapshot(&mut self, last: LogId) {
         if let Some(core) = self.local.raft_mut() {
-            core.snapshot_corrupted(last);
+            repair::snapshot_corrupted(core, last);
         }
     }
 
     /// Ends the backoff after a failed snapshot. Call this if the cause of the failure is gone.
     pub fn retry_snapshot(&mut self) {
         if let Some(core) = self.local.raft_mut() {
-            core.retry_snapshot();
+            tuning::retry_snapshot(core);
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use raft_core::{Entry, JobId, PersistJob, Raft};
+use raft_core::{Entry, JobId, PersistJob, health};
 
 use super::LocalNode;
 
@@ -43,7 +43,7 @@ impl LogBacklog {
 
     /// Updates [`Self::is_stalled`]. Call this at the end of each round of the node loop.
     pub(crate) fn update_stalled(&mut self, has_backlog: bool, local: &LocalNode) {
-        self.is_stalled = has_backlog && local.raft().is_some_and(Raft::is_disk_stalled);
+        self.is_stalled = has_backlog && local.raft().is_some_and(health::is_disk_stalled);
     }
 
     /// Whether the pending log writes have reached the configured limit in bytes.

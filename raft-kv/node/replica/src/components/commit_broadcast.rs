@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use raft_core::tuning;
+
 use super::LocalNode;
 
 /// How long a new commit index waits to be piggybacked on an `AppendEntries`. A client that writes
@@ -21,7 +23,7 @@ impl CommitBroadcast {
     pub(crate) fn due_at(&mut self, now: Duration, local: &mut LocalNode) -> Option<Duration> {
         let is_needed = local
             .raft_mut()
-            .is_some_and(|core| core.needs_commit_broadcast());
+            .is_some_and(|core| tuning::needs_commit_broadcast(core));
         let broadcast_at = self.broadcast_at.unwrap_or(now + COMMIT_BROADCAST_DELAY);
         self.broadcast_at = is_needed.then_some(broadcast_at);
         self.broadcast_at
@@ -40,9 +42,9 @@ impl CommitBroadcast {
         // Check again whether a follower lacks the commit index, because an `AppendEntries` may
         // have carried it meanwhile.
         if let Some(core) = local.raft_mut()
-            && core.needs_commit_broadcast()
+            && tuning::needs_commit_broadcast(core)
         {
-            core.broadcast_commit();
+            tuning::broadcast_commit(core);
             return true;
         }
         false

@@ -6,7 +6,7 @@
 //! The node acts on new corruption at once. The same corruption is reported repeatedly until it is
 //! gone, and must not cost a segment or a snapshot each time.
 
-use raft_core::{FetchId, Index, Membership};
+use raft_core::{FetchId, Index, Membership, repair, tuning};
 use raft_node_machine::wire::SnapshotFile;
 
 use super::membership_announcer::publish_committed_membership;
@@ -119,7 +119,7 @@ impl CorruptionRepair {
     pub(crate) fn on_segments_retired(&mut self, last: Index, local: &mut LocalNode) {
         self.retire_retry_at_ticks = None;
         if let Some(core) = local.raft_mut() {
-            core.request_compaction(last);
+            repair::request_compaction(core, last);
         }
     }
 
@@ -153,7 +153,7 @@ impl CorruptionRepair {
 /// Tells the core that a snapshot file is corrupt, so that the core requests a new snapshot.
 pub(crate) fn replace_corrupt_snapshot(file: SnapshotFile, local: &mut LocalNode) {
     if let Some(core) = local.raft_mut() {
-        core.snapshot_corrupted(file.last);
+        repair::snapshot_corrupted(core, file.last);
     }
 }
 
@@ -161,7 +161,7 @@ fn rewrite_members_file(local: &LocalNode, out: &mut impl Outbox) {
     // Write nothing if no membership is applied yet. The node writes the file when it applies one.
     if let Some(state) = local
         .raft()
-        .and_then(|raft| raft.snapshot_at(local.applied))
+        .and_then(|raft| tuning::snapshot_at(raft, local.applied))
     {
         publish_committed_membership(state.membership_at.index, &state.membership, out);
     }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft_core::{CpuWait, Delays};
+use raft_core::health::{self, CpuWait, Delays};
 
 use super::LocalNode;
 
@@ -73,7 +73,7 @@ impl LocalDelays {
             cpu: self.cpu_wait,
         };
         if let Some(core) = local.raft_mut() {
-            core.set_delays(delays);
+            health::set_delays(core, delays);
         }
     }
 }

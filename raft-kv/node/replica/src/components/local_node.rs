@@ -1,7 +1,8 @@
 //! The state that all components of a replica share: the node's identity, Raft core and clock.
 
 use raft_core::{
-    Identity, Index, LogId, MemberId, Membership, NodeId, Raft, RoleName, Status, Term,
+    Identity, Index, LogId, MemberId, Membership, NodeId, Raft, RoleName, Status, Term, health,
+    repair,
 };
 use raft_node_machine::wire::SnapshotHead;
 
@@ -162,7 +163,7 @@ impl LocalNode {
     pub(crate) fn report_unusable(&mut self) {
         let is_unusable = self.is_unusable();
         if let Some(core) = self.raft_mut() {
-            core.set_unusable(is_unusable);
+            health::set_unusable(core, is_unusable);
         }
     }
 
@@ -219,7 +220,7 @@ impl LocalNode {
     pub(crate) fn membership_lost_from_log(&self) -> Option<&Membership> {
         let raft = self.raft()?;
         let (at, recorded) = self.recorded_membership.as_ref()?;
-        let is_lost = raft.claim().is_some() && raft.status().membership_at.index < *at;
+        let is_lost = repair::claim(raft).is_some() && raft.status().membership_at.index < *at;
         is_lost.then_some(recorded)
     }
 

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Buf;
-use raft_core::{Entry, LogId, MemberId, NodeId, Raft};
+use raft_core::{Entry, LogId, MemberId, NodeId, repair};
 use raft_node_machine::wire::decode_payload;
 
 use super::snapshot_transfer::SnapshotReceiver;
@@ -320,7 +320,7 @@ impl LogRepair {
             let prev = std::mem::replace(&mut route.prev, last);
             // End the attempt if the core rejects the entries. The core also does so if a leader
             // has appeared, but then the failure reason is not shown.
-            if !local.core_mut().repair_entries(prev, entries.into()) {
+            if !repair::repair_entries(local.core_mut(), prev, entries.into()) {
                 let why = "it cannot append the copies of the other nodes; its disk may be full";
                 attempt.failure_reason = Some(why.into());
                 return self.end_attempt(attempt, local);
@@ -342,7 +342,7 @@ impl LogRepair {
         self.next_attempt_at_ticks =
             local.now_ticks + local.timeouts_to_ticks(REPAIR_DELAY_ELECTION_TIMEOUTS);
         let raft = local.core();
-        if raft.claim().is_none() {
+        if repair::claim(raft).is_none() {
             self.missing_data = None;
             return;
         }
@@ -368,7 +368,7 @@ impl LogRepair {
 }
 
 fn needs_repair(local: &LocalNode) -> bool {
-    let has_claim = local.raft().and_then(Raft::claim).is_some();
+    let has_claim = local.raft().and_then(repair::claim).is_some();
     has_claim && local.is_leaderless_for(REPAIR_DELAY_ELECTION_TIMEOUTS as u32)
 }
 

@@ -28,7 +28,7 @@
 //! | a handshake as a node | members connect to its former address for a while, to respond |
 //! | a handshake as a client, or HTTP | the same as without a certificate (`security.rs`) |
 
-use raft_core::{Envelope, MemberId, Message, NodeId, Raft};
+use raft_core::{Envelope, MemberId, Message, NodeId, Raft, repair};
 
 use super::LocalNode;
 use super::local_node::ClusterPhase;
@@ -59,7 +59,7 @@ pub(crate) fn listens_to(node: NodeId, addresses: &PeerAddresses, local: &LocalN
     if let Some(removal) = local.removal_index_lost_from_log(node) {
         return is_announced && learned.membership_at.index > removal;
     }
-    if raft.may_know_as_member(node) {
+    if repair::may_know_as_member(raft, node) {
         return true;
     }
 

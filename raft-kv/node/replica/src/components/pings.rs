@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Incarnation, Index, MemberId, Membership, NodeId, RoleName};
+use raft_core::{Incarnation, Index, MemberId, Membership, NodeId, RoleName, repair};
 
 use super::peer_addresses::PeerAddresses;
 use super::peer_filter::listens_to;
@@ -170,7 +170,7 @@ impl Pings {
         // A corrupt node whose repair makes no progress is as useless as a dead one, so it sends no
         // pong.
         let is_recent = |at_ms| self.awake_ms - at_ms < silence_threshold_ms(local);
-        let is_stuck = raft.claim().is_some() && !self.progress_at_ms.is_some_and(is_recent);
+        let is_stuck = repair::claim(raft).is_some() && !self.progress_at_ms.is_some_and(is_recent);
         if is_stuck || local.is_stopped || !listens_to(from.node, addresses, local) {
             return;
         }
@@ -205,7 +205,7 @@ impl Pings {
         }
 
         if let Some(core) = local.raft_mut() {
-            core.report_silences(reporter, &silences);
+            repair::report_silences(core, reporter, &silences);
         }
     }
 

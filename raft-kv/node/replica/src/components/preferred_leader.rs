@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::NodeId;
+use raft_core::{NodeId, health};
 
 use super::LocalNode;
 
@@ -44,7 +44,7 @@ impl PreferredLeader {
                 self.healthy_since_ticks.get(&node).copied().unwrap_or(now),
             )
         };
-        self.healthy_since_ticks = raft.preferred_leaders().map(since).collect();
+        self.healthy_since_ticks = health::preferred_leaders(raft).map(since).collect();
         // Respect a pause: an operator may have moved leadership away for maintenance.
         if is_paused {
             return None;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft_core::RoleName;
+use raft_core::{RoleName, tuning};
 
 use super::LocalNode;
 use crate::ticks::ticks_to_duration;
@@ -27,7 +27,7 @@ pub(crate) struct Shutdown {
 impl Shutdown {
     pub(crate) fn begin(now: Duration, local: &mut LocalNode) -> Self {
         if let Some(core) = local.raft_mut() {
-            core.persist_commit();
+            tuning::persist_commit(core);
         }
 
         // Transfer leadership, so that the followers need not first detect that their leader is

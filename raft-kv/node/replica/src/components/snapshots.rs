@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Index, LogId, Membership, Snapshot};
+use raft_core::{Index, LogId, Membership, Snapshot, repair, tuning};
 use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
@@ -137,7 +137,7 @@ impl Snapshots {
             .clone()
             .expect("the snapshot has arrived");
 
-        let is_installed = local.core_mut().repair_snapshot(head.snapshot);
+        let is_installed = repair::repair_snapshot(local.core_mut(), head.snapshot);
         if is_installed {
             self.adopt_received_file(file, head.initial_membership, local);
         }
@@ -157,7 +157,10 @@ pub(crate) fn scale_snapshot_interval(file: SnapshotFile, factor_min: u64, local
         .max(factor_min)
         .clamp(1, SNAPSHOT_INTERVAL_FACTOR_MAX);
     if let Some(core) = local.raft_mut() {
-        core.set_snapshot_interval_factor(u32::try_from(factor).expect("the factor is limited"));
+        tuning::set_snapshot_interval_factor(
+            core,
+            u32::try_from(factor).expect("the factor is limited"),
+        );
     }
 }
 

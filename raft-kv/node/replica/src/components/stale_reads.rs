@@ -8,7 +8,7 @@
 //!
 //! A removed node receives no more changes. It serves no reads until it is added again.
 
-use raft_core::{Index, NodeId, Raft, RoleName};
+use raft_core::{Index, NodeId, Raft, RoleName, repair};
 use raft_node_protocol::ReadAvailability;
 
 use super::LocalNode;
@@ -55,7 +55,7 @@ impl CatchUpState {
             return ReadAvailability::Readable;
         }
 
-        let is_log_intact = !self.was_corrupt && raft.claim().is_none();
+        let is_log_intact = !self.was_corrupt && repair::claim(raft).is_none();
         let has_replayed = is_log_intact && local.applied >= raft.commit();
         if has_replayed && local.is_leaderless_for(LEADER_WAIT_TIMEOUTS) {
             ReadAvailability::Readable

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
+use raft_core::tuning::{self, DiskSummary};
 use raft_core::{
-    Boot, ChangeStep, Config, DiskSummary, Effect, HardState, Identity, Incarnation, Index, LogId,
-    MemberId, Membership, MembershipChange, NodeId, Raft, RoleName, Term,
+    Boot, ChangeStep, Config, Effect, HardState, Identity, Incarnation, Index, LogId, MemberId,
+    Membership, MembershipChange, NodeId, Raft, RoleName, Term,
 };
 use raft_node_machine::wire::{SnapshotFile, cluster_id};
 use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
@@ -112,7 +113,7 @@ pub(crate) fn corrupt_node(claim: LogId) -> LocalNode {
             memberships: vec![(first, voters(&[1, 2, 3]))],
             applied: Index::ZERO,
         };
-        Raft::recover_from_summary(config, disk).unwrap()
+        tuning::recover_from_summary(config, disk).unwrap()
     })
 }
 

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 
 use raft_core::{
     Boot, ChangeStep, Index, MemberId, Membership, MembershipChange, Outcome, ProposalId, RoleName,
-    Status,
+    Status, tuning,
 };
 use raft_node_protocol::Problem;
 use raft_node_protocol::release::{FormatVersions, Release, VersionGap};
@@ -331,7 +331,7 @@ impl VersionUpgrade {
         // Take the snapshot now, and delay only the compaction for followers. The next release or a
         // repair may need the snapshot.
         let core = local.core_mut();
-        core.retry_snapshot();
+        tuning::retry_snapshot(core);
         core.request_snapshot();
     }
 

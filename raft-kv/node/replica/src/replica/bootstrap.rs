@@ -4,7 +4,7 @@
 //! The node sends no message for the new cluster until the first membership and the initial state
 //! are durable on its disk.
 
-use raft_core::{Boot, Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
+use raft_core::{Boot, Index, LogId, MemberId, Membership, Raft, Snapshot, StartError, tuning};
 use raft_node_machine::wire::{RestoredState, SnapshotHead, cluster_id};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::{Problem, ProblemKind};
@@ -344,7 +344,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         Some(SnapshotHead {
             cluster: self.local.identity.cluster,
             initial_membership: member.initial_membership.clone()?,
-            snapshot: member.core.snapshot_at(self.local.applied)?,
+            snapshot: tuning::snapshot_at(&member.core, self.local.applied)?,
         })
     }
 }

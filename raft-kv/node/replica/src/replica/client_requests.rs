@@ -1,7 +1,7 @@
 //! Admits the writes and reads of clients, or rejects them if the node cannot serve them.
 
 use bytes::Bytes;
-use raft_core::{Raft, RoleName};
+use raft_core::{RoleName, health, repair};
 use raft_node_protocol::{Problem, ProblemKind, ReadAvailability};
 
 use super::Replica;
@@ -108,7 +108,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return fail_reads(batch, &reason, &mut self.actions);
         }
         // A log repair takes too long to wait for, so redirect the reads to the leader.
-        if self.local.raft().is_some_and(|raft| raft.claim().is_some()) {
+        if self
+            .local
+            .raft()
+            .is_some_and(|raft| repair::claim(raft).is_some())
+        {
             return fail_reads(batch, &self.not_leader_error(), &mut self.actions);
         }
 
@@ -138,7 +142,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.role() != RoleName::Leader
             && (self.readability() != ReadAvailability::Readable
                 || self.backend.status().is_blocked
-                || self.local.raft().is_some_and(Raft::is_disk_stalled))
+                || self.local.raft().is_some_and(health::is_disk_stalled))
     }
 
     /// Why the node does not serve reads from its local state now, if so. Clients then ask another

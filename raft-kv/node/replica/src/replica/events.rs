@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use raft_core::{
     Boot, Entry, Envelope, FetchId, Index, JobId, LogId, MemberId, Membership, Message, NodeId,
+    health, repair,
 };
 use raft_log::writer::SnapshotMark;
 use raft_log::{FinishedSnapshot, LogFile};
@@ -365,7 +366,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn set_storage_full(&mut self, full: bool) {
         self.local.is_log_full = full;
         if let Some(core) = self.local.raft_mut() {
-            core.storage_full(full);
+            health::storage_full(core, full);
         }
     }
 
@@ -377,10 +378,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// Sets for how many ticks a disk operation has held up requests without any progress. See
-    /// [`raft_core::Raft::set_disk_wait`].
+    /// [`raft_core::health::set_disk_wait`].
     pub fn set_disk_wait(&mut self, ticks: u32) {
         if let Some(core) = self.local.raft_mut() {
-            core.set_disk_wait(ticks);
+            health::set_disk_wait(core, ticks);
         }
     }
 
@@ -452,7 +453,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 if let Some(core) = self.local.raft_mut()
                     && core.membership().member(from.node).is_none()
                 {
-                    core.check_for_fork(&envelope);
+                    repair::check_for_fork(core, &envelope);
                 }
             }
             _ => {}
@@ -480,7 +481,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn receive(&mut self, mut envelope: Envelope) {
         if !peer_filter::filter_raft_message(&mut envelope, &self.addresses, &self.local) {
             if let Some(core) = self.local.raft_mut() {
-                core.check_for_fork(&envelope);
+                repair::check_for_fork(core, &envelope);
             }
             return;
         }
@@ -526,13 +527,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(core) = self.local.raft_mut()
             && core.leader() == Some(peer)
         {
-            core.leader_unreachable();
+            health::leader_unreachable(core);
         }
     }
 
     fn bulk_connection_lost(&mut self, peer: NodeId) {
         if let Some(core) = self.local.raft_mut() {
-            core.bulk_connection_lost(peer);
+            health::bulk_connection_lost(core, peer);
         }
     }
 

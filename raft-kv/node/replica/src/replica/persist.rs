@@ -1,6 +1,8 @@
 //! Passes the writes of the core to the log, and tells the core when they are durable.
 
-use raft_core::{ClusterId, HardState, Identity, Index, JobId, Membership, Payload, PersistJob};
+use raft_core::{
+    ClusterId, HardState, Identity, Index, JobId, Membership, Payload, PersistJob, tuning,
+};
 use raft_log::writer::OwnedBatch;
 
 use super::Replica;
@@ -88,7 +90,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
             // Publish the first membership now, because a restored cluster has no log entry whose
             // application would publish it.
-            if let Some(first) = member.core.snapshot_at(self.local.applied) {
+            if let Some(first) = tuning::snapshot_at(&member.core, self.local.applied) {
                 let at = first.membership_at.index;
                 publish_committed_membership(at, &first.membership, &mut self.actions);
             }

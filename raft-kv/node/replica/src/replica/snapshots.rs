@@ -1,6 +1,6 @@
 //! Takes, receives and installs the snapshots of a replica.
 
-use raft_core::{LogId, MemberId, Snapshot};
+use raft_core::{LogId, MemberId, Snapshot, repair};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 
 use super::Replica;
@@ -61,7 +61,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(up_to) = self.upgrade.take_due_compaction(is_stopping, &self.local)
             && let Some(core) = self.local.raft_mut()
         {
-            core.request_compaction(up_to);
+            repair::request_compaction(core, up_to);
         }
     }
 

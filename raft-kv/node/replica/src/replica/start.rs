@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use raft_core::tuning::{self, DiskSummary};
 use raft_core::{
-    Boot, ClusterId, Config, ConfigError, DiskSummary, HardState, Identity, Index, LogId, MemberId,
-    Membership, Raft, RecoverError, Snapshot, StateMachineKind, Term,
+    Boot, ClusterId, Config, ConfigError, HardState, Identity, Index, LogId, MemberId, Membership,
+    RecoverError, Snapshot, StateMachineKind, Term, repair,
 };
 use raft_node_machine::hash::BuildInfo;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
@@ -26,6 +27,10 @@ use crate::ticks::ticks_in;
 use crate::unstarted_members::UnstartedMembers;
 use crate::wire::RecordedOutputHashes;
 use crate::{Backend, Defragmentation};
+
+/// A node's default survey timeout, in election timeouts. It can be longer than the core's, because
+/// the node's pings end the wait for a voter that has long been dead.
+pub const SURVEY_ELECTION_TIMEOUTS: u32 = 5;
 
 /// How long a voter has to be silent by default, before a standby replaces it.
 pub const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
@@ -70,6 +75,12 @@ impl ReplicaConfig {
         // Tell the core that the state is in memory for every backend: a node always starts from
         // its last snapshot, and applies the log from there.
         core.state_machine = StateMachineKind::InMemory;
+        if core.survey_timeout_ticks.is_none() {
+            let ticks = core
+                .election_timeout_ticks
+                .saturating_mul(SURVEY_ELECTION_TIMEOUTS);
+            core.survey_timeout_ticks = Some(ticks);
+        }
 
         Self {
             core,
@@ -308,7 +319,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Creates the replica and its components. `backend` must hold the state of `snapshot`.
     fn new(local: LocalNode, backend: B, snapshot: Option<SnapshotFile>) -> Self {
-        let was_corrupt = local.raft().and_then(Raft::claim).is_some();
+        let was_corrupt = local.raft().and_then(repair::claim).is_some();
         Self {
             actions: VecDeque::new(),
             writes: PendingWrites::new(),
@@ -374,7 +385,7 @@ fn recover(
 
     // Start an election early: a live leader would connect within two heartbeats.
     let election_delay_ticks = 2 * config.heartbeat_ticks;
-    let mut core = Raft::recover_from_summary(
+    let mut core = tuning::recover_from_summary(
         config,
         DiskSummary {
             identity,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft_core::CpuWait;
+use raft_core::health::CpuWait;
 use raft_node_protocol::ReadAvailability;
 
 use super::Replica;

@@ -6,9 +6,10 @@
 //! without a copy.
 
 use bytes::{BufMut, Bytes};
+use raft_core::health::{CpuWait, Delays, SlowLeader, Stalls};
 use raft_core::{
-    AppendResult, Boot, ClusterId, CpuWait, Delays, Entry, Envelope, Incarnation, Index, LogReport,
-    MemberId, Message, NodeId, Payload, RequestId, Sender, SlowLeader, Snapshot, Stalls, Term,
+    AppendResult, Boot, ClusterId, Entry, Envelope, Incarnation, Index, LogReport, MemberId,
+    Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
 };
 use raft_node_machine::wire::{
     PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, decode_payload, encode_payload, put_log_id,

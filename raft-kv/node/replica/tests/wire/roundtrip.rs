@@ -25,10 +25,10 @@ fn log_id() -> impl Strategy<Value = LogId> {
     any::<(u64, u64)>().prop_map(|(index, term)| LogId::new(index, term))
 }
 
-fn delays(random: u64) -> raft_core::Delays {
-    raft_core::Delays {
+fn delays(random: u64) -> raft_core::health::Delays {
+    raft_core::health::Delays {
         sync_micros: (random % 3 == 1).then_some(random as u32),
-        cpu: raft_core::CpuWait {
+        cpu: raft_core::health::CpuWait {
             time_percent: (random >> 32) as u8,
             slowdown_percent: (random >> 40) as u16,
         },
@@ -69,7 +69,7 @@ fn message() -> impl Strategy<Value = Message> {
                 }),
                 Just(Message::TimeoutNow {
                     id,
-                    slow: (id.number % 2 == 1).then_some(raft_core::SlowLeader {
+                    slow: (id.number % 2 == 1).then_some(raft_core::health::SlowLeader {
                         commit_rate: index.0 as u32,
                         transfers: id.number as u8
                     })
@@ -103,7 +103,7 @@ fn message() -> impl Strategy<Value = Message> {
                     match_index: index,
                     full: granted,
                     unusable: index.0 % 2 == 1,
-                    stalls: raft_core::Stalls {
+                    stalls: raft_core::health::Stalls {
                         log_ticks: index.0 as u32,
                         driver_ticks: id.number as u32
                     },

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::NodeId;
+use raft_net_tcp::advanced::OnlyTls;
+use raft_net_tcp::advanced::{connect_and_wait, handshakes_in};
 use raft_net_tcp::{
-    CloseReason, ConnectError, Dial, Link, Local, OnlyTls, Plain, ProcessIdentity, Receiver,
-    Refusal, Role, Sender, Transport, Versions,
+    CloseReason, ConnectError, Dial, Link, Local, Plain, ProcessIdentity, Receiver, Refusal, Role,
+    Sender, Transport, Versions,
 };
 use raft_node_protocol::access::encode_common_name_hello;
 use raft_node_protocol::forwarding::{ForwardRequest, encode_confirmation};
@@ -100,7 +102,7 @@ async fn forward<S: Service>(
     let dial = dial_as_client(dialer, node, hello, client.version)
         .transport(transport_matching_client(dialer, client));
     let mut member = tokio::select! {
-        member = dial.connect_and_wait(&address) => member.map_err(|error| error.to_string())?,
+        member = connect_and_wait(&dial, &address) => member.map_err(|error| error.to_string())?,
         // A member that is only busy keeps its Raft connection.
         () = route_lost => return Err("the member has stopped answering".into()),
         // The client sends nothing before the confirmation, so it has given up.
@@ -144,10 +146,10 @@ fn dial_as_client(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16)
         application: hello.clone(),
         ..Local::new(versions, identity)
     };
-    Dial::new(config, Role::Client, local)
+    let dial = Dial::new(config, Role::Client, local)
         .expect_node(node.0)
-        .transport(dialer.transport.clone())
-        .handshakes_in(dialer.runtime.clone())
+        .transport(dialer.transport.clone());
+    handshakes_in(dial, dialer.runtime.clone())
 }
 
 /// Returns a transport that uses TLS exactly if the client's connection does. During a migration to

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raft_core::{ClusterId, Index, NodeId, Slowness};
+use raft_core::health::Slowness;
+use raft_core::{ClusterId, Index, NodeId};
 use raft_log::Counters;
 use raft_node_protocol::{FileKind, NodeStatus, ReadAvailability};
 use raft_node_replica::{Freshness, NotApplied};

@@ -4,9 +4,10 @@
 //! scrub reports. A file counts as repaired when the next start would no longer need the corrupt
 //! copy.
 
+use raft_log::advanced;
 use std::collections::BTreeMap;
 
-use raft_core::{Event, Raft};
+use raft_core::{Event, repair};
 use raft_node_protocol::{CorruptFile, FileKind, Problem, ProblemKind, ScrubReport, counted};
 use raft_node_replica::{
     Backend, Corruption, DiskEvent, Notice, RepairAction, WorkerResult, type_conversions,
@@ -235,7 +236,7 @@ impl<S: Service> NodeLoop<S> {
             self.corrupt_files.add(corruption);
         }
 
-        let has_all_entries = replica.raft().and_then(Raft::claim).is_none();
+        let has_all_entries = replica.raft().and_then(repair::claim).is_none();
         self.corrupt_files.remove_repaired(|file| {
             if file.is_set_aside {
                 has_all_entries
@@ -254,7 +255,7 @@ fn is_corrupt_file_replaced<S: Service>(
 ) -> bool {
     match corruption.kind {
         FileKind::Segment => {
-            let in_use = components.log_reader.segment_files();
+            let in_use = advanced::segment_files(&components.log_reader);
             !in_use.iter().any(|path| path.ends_with(&corruption.name))
         }
         FileKind::Snapshot => {

@@ -145,8 +145,8 @@ mod tests {
                 match_index: Index(1),
                 full: false,
                 unusable: false,
-                stalls: raft_core::Stalls::default(),
-                delays: raft_core::Delays::default(),
+                stalls: raft_core::health::Stalls::default(),
+                delays: raft_core::health::Delays::default(),
             };
             metrics.on_message_received(&envelope(2, 1, message));
         };

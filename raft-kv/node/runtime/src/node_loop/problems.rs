@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Index, MemberId, NodeId, Raft, Slowness};
+use raft_core::health::Slowness;
+use raft_core::{Index, MemberId, NodeId, Raft, repair};
 use raft_node_protocol::{Advisor, NodeStatus, Problem, ProblemKind, state_percent};
 use raft_node_replica::repair::MissingLogData;
 use tracing::{info, warn};
@@ -216,7 +217,7 @@ impl Problems {
         not_found: Option<&MissingLogData>,
         now_ticks: u64,
     ) {
-        let Some((raft, claim)) = raft.and_then(|raft| Some((raft, raft.claim()?))) else {
+        let Some((raft, claim)) = raft.and_then(|raft| Some((raft, repair::claim(raft)?))) else {
             self.lost_entries = None;
             self.lost_entries_wait = None;
             return;

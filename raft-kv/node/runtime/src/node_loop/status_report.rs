@@ -1,6 +1,6 @@
 //! Collects a node's status, its metrics, and its problems with other nodes.
 
-use raft_core::{Index, MemberId, Raft, RoleName, Term};
+use raft_core::{Index, MemberId, Raft, RoleName, Term, health, repair};
 use raft_node_protocol::{NodeStatus, Problem, ProblemKind, ReadAvailability, Reply, days_until};
 use raft_node_replica::ticks::ticks_to_duration;
 use raft_node_replica::unstarted_members::{UNSTARTED, started_members};
@@ -291,7 +291,7 @@ impl<S: Service> NodeLoop<S> {
             slow_members: replica
                 .raft()
                 .into_iter()
-                .flat_map(Raft::slow_members)
+                .flat_map(health::slow_members)
                 .collect(),
             cpu_wait_percent: self.node.cpu_monitor.cpu_wait().time_percent,
             connections: self.node.port.connections.open_connections_by_role(),
@@ -310,7 +310,7 @@ impl<S: Service> NodeLoop<S> {
                 .map_or(0, |divergence| divergence.members.len().max(1)),
             compared_index: replica.last_compared_index().0,
             is_state_comparable: replica.is_state_comparable(),
-            lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
+            lacks_entries: replica.raft().and_then(repair::claim).is_some(),
             sessions: replica.backend().session_count(),
             traffic: self.node.clients.traffic.metrics(),
             budgets: self.node.clients.budgets.metrics(),
@@ -407,7 +407,7 @@ impl<S: Service> NodeLoop<S> {
 
     /// Returns a problem if this node leads, but its entries reach no quorum.
     fn replication_stall_problem(&self) -> Option<Problem> {
-        if !self.node.replica.raft()?.is_replication_stalled() {
+        if !health::is_replication_stalled(self.node.replica.raft()?) {
             return None;
         }
         Some(ProblemKind::ReplicationStalled.with_text(
@@ -418,7 +418,7 @@ impl<S: Service> NodeLoop<S> {
     /// Returns a problem that names the voters for whose survey responses this restarted node
     /// waits.
     fn voter_survey_wait_problem(&self) -> Option<Problem> {
-        let awaited = self.node.replica.raft()?.awaited_voters();
+        let awaited = repair::awaited_voters(self.node.replica.raft()?);
         if awaited.is_empty() {
             return None;
         }
@@ -436,7 +436,7 @@ impl<S: Service> NodeLoop<S> {
     /// On the leader: describes the members that are much slower than a quorum.
     fn slow_member_problems(&self) -> impl Iterator<Item = Problem> {
         let replica = &self.node.replica;
-        let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
+        let slow = replica.raft().into_iter().flat_map(health::slow_members);
         slow.map(|(node, reason)| {
             // The slow member may be this leader itself, which stays the leader if transfers have
             // not helped, or if its own transfer has failed.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use raft_core::{Index, Raft};
+use raft_core::{Index, Raft, repair};
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::{Backend, BlockWriteResult, DiskEvent, Notice, WorkerResult};
 
@@ -199,7 +199,7 @@ impl TaskFailures {
                     raft.status().snapshot.index <= last
                 }
                 (FailureExpiry::Committed(last), Some(raft)) => {
-                    raft.commit() < last || raft.claim().is_some()
+                    raft.commit() < last || repair::claim(raft).is_some()
                 }
                 (_, None) => true,
             });

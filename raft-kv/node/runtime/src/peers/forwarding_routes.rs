@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use raft_core::NodeId;
-use raft_net_tcp::{ConnectError, PeerStatus, Secured, Security, Socket, Transport};
+use raft_net_tcp::advanced::{Secured, Socket};
+use raft_net_tcp::{ConnectError, PeerStatus, Security, Transport};
 use tokio::sync::watch;
 
 /// The node that a member address belongs to: this node, or a peer with its connection status.

@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raft_core::{Incarnation, MemberId, NodeId};
+use raft_net_tcp::advanced::{handshakes_in, seed_name_cache};
 use raft_net_tcp::{
     CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, PeerStatus, Refusal,
     Role, Transport,
@@ -53,9 +54,9 @@ impl fmt::Debug for Dialer {
 impl Dialer {
     pub(crate) fn dial(&self, role: Role) -> Dial {
         let handshake = self.handshake.clone();
-        Dial::new(self.config.clone(), role, move || handshake.local_hello())
-            .transport(self.transport.clone())
-            .handshakes_in(self.runtime.clone())
+        let dial = Dial::new(self.config.clone(), role, move || handshake.local_hello())
+            .transport(self.transport.clone());
+        handshakes_in(dial, self.runtime.clone())
     }
 }
 
@@ -203,7 +204,7 @@ impl Peers {
             && let Some(resolved) = self.name_cache.last_resolved_address(name)
             && reported_address.parse() == Ok(resolved)
         {
-            peer.seed_name_cache(resolved);
+            seed_name_cache(peer, resolved);
         }
     }
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raft_net_tcp::Secured;
+use raft_net_tcp::advanced::Secured;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 

@@ -3,7 +3,8 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use raft_net_tcp::{Listener, Secured};
+use raft_net_tcp::Listener;
+use raft_net_tcp::advanced::Secured;
 use raft_node_protocol::ProblemKind;
 use tokio::net::{TcpSocket, lookup_host};
 use tokio::sync::mpsc;

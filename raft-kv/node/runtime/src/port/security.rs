@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use raft_core::{MemberId, Membership, NodeId};
-use raft_net_tcp::{Certificate, Link, OnlyTls, Plain, Security, Transport};
+use raft_net_tcp::advanced::OnlyTls;
+use raft_net_tcp::{Certificate, Link, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::access::decode_hello;
 use raft_node_protocol::{Advisor, Problem, ProblemKind};

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use raft_core::CpuWait;
+use raft_core::health::CpuWait;
 
 use crate::{platform, random_u64};
 

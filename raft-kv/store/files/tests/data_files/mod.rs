@@ -169,7 +169,7 @@ impl Node {
         let mut options = Options::default();
         options.segment_bytes = 4096;
         options.record_bytes_max = 1024;
-        options.background = false;
+        options.advanced.background = false;
         let (log, _) = Log::open_with(disk.clone(), dir(), options).unwrap();
         let mut data = DataFiles::open(disk.clone(), dir(), Incarnation(1))?;
         data.config = CONFIG;

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raft_core::{Index, LogId, Raft};
+use raft_core::{Index, LogId, Raft, tuning};
 use raft_node_machine::hash::BuildInfo;
 use raft_node_protocol::ProblemKind;
 
@@ -203,6 +203,6 @@ impl ReplayCheck {
 /// followers could form a quorum with a new build.
 pub(crate) fn should_await_final_apply(local: &LocalNode) -> bool {
     let is_unfinished =
-        |core: &Raft| local.applied < core.last().index || core.needs_commit_broadcast();
+        |core: &Raft| local.applied < core.last().index || tuning::needs_commit_broadcast(core);
     local.config.build.is_some() && local.raft().is_some_and(is_unfinished)
 }

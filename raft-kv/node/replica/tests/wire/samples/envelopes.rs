@@ -50,7 +50,7 @@ pub(super) fn votes() -> Vec<Sample> {
             "timeout now",
             envelope(Message::TimeoutNow {
                 id: ID,
-                slow: Some(raft_core::SlowLeader {
+                slow: Some(raft_core::health::SlowLeader {
                     commit_rate: 0x300,
                     transfers: 2,
                 }),
@@ -194,13 +194,13 @@ pub(super) fn heartbeats() -> Vec<Sample> {
                 match_index: Index(4),
                 full: false,
                 unusable: false,
-                stalls: raft_core::Stalls {
+                stalls: raft_core::health::Stalls {
                     log_ticks: 0x70,
                     driver_ticks: 0x71,
                 },
-                delays: raft_core::Delays {
+                delays: raft_core::health::Delays {
                     sync_micros: Some(0x500),
-                    cpu: raft_core::CpuWait {
+                    cpu: raft_core::health::CpuWait {
                         time_percent: 0x60,
                         slowdown_percent: 0x700,
                     },
@@ -222,8 +222,8 @@ pub(super) fn full_disks_and_reads() -> Vec<Sample> {
                 match_index: Index(4),
                 full: true,
                 unusable: false,
-                stalls: raft_core::Stalls::default(),
-                delays: raft_core::Delays::default(),
+                stalls: raft_core::health::Stalls::default(),
+                delays: raft_core::health::Delays::default(),
             }),
             "01 08 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \

@@ -8,7 +8,9 @@ use crate::data::DataConfig;
 use bytes::Bytes;
 use raft_core::{LogId, Payload};
 use raft_kv_api::{Compact, Condition, Delete, Expire, Grant, Operation, Put, Revoke};
-use raft_log::{Batch, Log, Record, peek_identity_with};
+use raft_log::advanced;
+use raft_log::advanced::peek_identity_with;
+use raft_log::{Batch, Log, Record};
 use raft_log_sim::{SimDisk, records};
 use raft_node_disk::recover::{Directories, rebuild};
 use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
@@ -694,7 +696,7 @@ fn a_start_reuses_a_compacted_segment_if_the_disk_has_no_space_for_another() {
 
     let mut options = log_options();
     options.identity = peek_identity_with(disk, &node_dir(0)).unwrap().unwrap();
-    options.defers_cleanup = true;
+    options.advanced.defers_cleanup = true;
     for _ in 0..100 {
         let _ = Log::open_with(disk.clone(), &node_dir(0), options.clone()).unwrap();
     }
@@ -765,7 +767,7 @@ fn compacted_segments_outlast_a_start_unless_the_disk_is_almost_full() {
     // One file is in use, one is ready, and two are always kept.
     let surplus = (count - 4) * log_options().segment_bytes;
     for (free_bytes, left) in [(surplus, count), (surplus - 1, 4), (0, 4)] {
-        log.return_space(free_bytes).unwrap();
+        advanced::return_space(&mut log, free_bytes).unwrap();
         assert_eq!(files_matching(&disk, ".seg").len() as u64, left);
     }
     append(&mut log);

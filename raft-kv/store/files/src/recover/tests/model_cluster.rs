@@ -15,6 +15,7 @@ use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Operation};
 use raft_kv_state::backup::Summary;
 use raft_kv_state::{self as store, Item, Settings, Store};
+use raft_log::advanced;
 use raft_log::{Batch, Options, Record};
 use raft_log_sim::SimDisk;
 use raft_node_disk::{self as disk, Directory, members_file};
@@ -51,7 +52,7 @@ pub(super) fn log_options() -> Options {
     let mut options = Options::default();
     options.segment_bytes = 8192;
     options.record_bytes_max = 4096;
-    options.background = false;
+    options.advanced.background = false;
     options
 }
 
@@ -237,7 +238,7 @@ impl Cluster {
             directory.log.commit(&batch).unwrap();
         }
         let mut batch = Batch::new();
-        batch.fallback(&fallback).metadata(&metadata);
+        advanced::set_fallback(&mut batch, &fallback).metadata(&metadata);
         directory.log.commit(&batch).unwrap();
     }
 
