@@ -5,8 +5,8 @@ use clap::{Parser, Subcommand};
 use xtask_cluster::demo;
 
 use crate::{
-    bench, ci, fuzz, kubernetes, long, mutants, package, pods, portability, robustness, search,
-    sim, soak, spec, test,
+    bench, ci, crates, fuzz, kubernetes, long, mutants, package, pods, portability, robustness,
+    search, sim, soak, spec, test,
 };
 
 /// Development commands for this repository
@@ -35,6 +35,7 @@ enum Verb {
     Soak(soak::Arguments),
     SoakApp(soak::app::Arguments),
     Package(package::Arguments),
+    Crates(crates::Arguments),
     Portability(portability::Arguments),
 }
 
@@ -84,6 +85,7 @@ pub fn run() -> Result<()> {
         Verb::Soak(arguments) => soak::run(&arguments),
         Verb::SoakApp(arguments) => soak::app::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
+        Verb::Crates(arguments) => crates::run(&arguments),
         Verb::Portability(arguments) => portability::run(&arguments),
     }
 }

@@ -8,6 +8,7 @@ pub mod bench;
 mod checks;
 pub mod ci;
 pub mod command_line;
+pub mod crates;
 pub mod fuzz;
 mod git;
 mod go;

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use raft_core::LogId;
-use raft_log::SnapshotEncoder;
+use raft_log::advanced::SnapshotEncoder;
 
 /// Separates the messages in an input. Unlike a length, it stays valid when the fuzzer inserts or
 /// removes bytes.

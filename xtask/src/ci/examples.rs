@@ -132,7 +132,7 @@ fn with_paths(mut dependencies: String, packages: &[Value]) -> Result<String> {
 }
 
 /// The code blocks of certain kinds.
-fn blocks(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
+pub(crate) fn blocks(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
     let parts = text.split("```").skip(1).step_by(2);
     let blocks = parts.filter_map(|block| block.split_once('\n'));
     let wanted = blocks.filter(|(kind, _)| is_wanted(kind));

@@ -26,7 +26,7 @@ pub(super) fn broken_links(root: &Path, name: &str, text: &str) -> Vec<String> {
 }
 
 /// Returns the label and the target of each link in a line.
-fn links(line: &str) -> impl Iterator<Item = (&str, &str)> {
+pub(crate) fn links(line: &str) -> impl Iterator<Item = (&str, &str)> {
     line.match_indices("](").filter_map(|(at, separator)| {
         let label = line[..at].rsplit('[').next()?;
         let link = line[at + separator.len()..].split(')').next()?;
@@ -35,7 +35,7 @@ fn links(line: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Returns the label and the target of a line such as `[guide]: GUIDE.md`.
-fn definition(line: &str) -> Option<(&str, &str)> {
+pub(crate) fn definition(line: &str) -> Option<(&str, &str)> {
     line.strip_prefix('[')?.split_once("]: ")
 }
 

@@ -5,11 +5,10 @@
 //! directory with `cargo test`, so that each can use what an earlier one has compiled.
 
 mod dependency_graph;
-mod examples;
+pub(crate) mod examples;
 mod guarantee_evidence;
-mod links;
+pub(crate) mod links;
 mod no_std_build;
-mod packages;
 mod references;
 mod standalone_builds;
 mod test_files;
@@ -127,8 +126,8 @@ const PARTS: [Part; 25] = [
     },
     Part {
         name: "packages",
-        description: "`cargo package` works, and each package has the licences",
-        run: packages::check,
+        description: "the crates can be packaged under a prefix, each with the licences",
+        run: || crate::crates::check(false),
     },
     Part {
         name: "features",

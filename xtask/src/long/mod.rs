@@ -18,7 +18,7 @@ use clap::Args;
 use self::saved_results::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Stage, Task, needs};
-use crate::{bench, cargo, git, kubernetes, mutants, pods, robustness, soak};
+use crate::{bench, cargo, crates, git, kubernetes, mutants, pods, robustness, soak};
 
 /// Run the checks of a release, which takes hours
 ///
@@ -60,7 +60,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 20] = [
+const PARTS: [LongPart; 21] = [
     Part {
         name: ADVISORIES,
         description: "no dependency has a security advisory, or was yanked",
@@ -75,6 +75,11 @@ const PARTS: [LongPart; 20] = [
         name: "benchmarks",
         description: "the benchmarks compile",
         run: |_| builds::benchmarks(),
+    },
+    Part {
+        name: "publishing",
+        description: "the crates work under a prefix, from a local registry",
+        run: |_| crates::check(true),
     },
     Part {
         name: INTERFACES,

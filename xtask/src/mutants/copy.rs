@@ -178,7 +178,7 @@ fn with_switches(package: &str, lib_text: &str, mutants: &[Mutant]) -> String {
 }
 
 /// The files that git tracks, and new ones that it does not ignore.
-fn source_files(root: &Path) -> Result<BTreeSet<String>> {
+pub(crate) fn source_files(root: &Path) -> Result<BTreeSet<String>> {
     let arguments = [
         "ls-files",
         "-z",

@@ -21,7 +21,7 @@ use self::list::Mutant;
 use crate::cargo;
 use crate::sim::SimBinaries;
 
-pub(crate) use self::copy::{SWITCH, copy_source};
+pub(crate) use self::copy::{SWITCH, copy_source, source_files};
 pub(crate) use self::list::{mismatches, names};
 
 /// How many other seeds, and how many variants of the listed seed, to try if the listed seed no

@@ -142,7 +142,7 @@ fn layer(release: &Release) -> Result<PathBuf> {
 }
 
 /// Adds files to an archive, which need not exist.
-fn tar(
+pub(super) fn tar(
     release: &Release,
     folder: &Path,
     archive: &Path,

@@ -3,6 +3,7 @@
 //! Builds are reproducible: the same commit, compiler and system give the same bytes. So nothing
 //! depends on the time, the user or the directory of the build.
 
+mod archives;
 mod binaries;
 mod debian;
 mod image;
@@ -20,7 +21,7 @@ use clap::{Args, ValueEnum};
 
 use crate::cargo::{self, Binaries};
 
-/// Create a Debian package, a container image and manual pages in target/package
+/// Create a Debian package, an archive, a container image and the Helm chart in target/package
 ///
 /// All times in them are $SOURCE_DATE_EPOCH, or else the time of the last commit.
 #[derive(Args)]
@@ -42,6 +43,10 @@ pub struct Arguments {
 enum What {
     /// A Debian package with both binaries, services for systemd, and the other results
     Deb,
+    /// An archive with both binaries, their manual pages and their licences
+    Archive,
+    /// The Helm chart, as a file for `helm install`
+    Chart,
     /// An OCI image, as a file for `docker load`, `podman load` and `skopeo copy`
     Image,
     /// Manual pages, and completions for bash, zsh and fish
@@ -93,7 +98,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         .then(|| image::create(&release))
         .transpose()?;
 
-    write_checksums(&release.folder, &[&debian, &image])?;
+    let mut packages: Vec<PathBuf> = debian.iter().chain(&image).cloned().collect();
+    if creates(What::Archive) {
+        packages.push(archives::binaries(&release)?);
+    }
+    if creates(What::Chart) {
+        packages.push(archives::chart(&release)?);
+    }
+
+    write_checksums(&release.folder, &packages)?;
     println!("{}", release.folder.display());
 
     match arguments.test {
@@ -174,9 +187,11 @@ fn epoch() -> Result<String> {
 }
 
 /// Writes the hashes of the packages, so that users can check their downloads.
-fn write_checksums(folder: &Path, packages: &[&Option<PathBuf>]) -> Result<()> {
-    let paths = packages.iter().filter_map(|path| path.as_deref());
-    let names: Vec<_> = paths.filter_map(Path::file_name).collect();
+fn write_checksums(folder: &Path, packages: &[PathBuf]) -> Result<()> {
+    let names: Vec<_> = packages
+        .iter()
+        .filter_map(|path| path.file_name())
+        .collect();
     if names.is_empty() {
         return Ok(());
     }
@@ -186,7 +201,7 @@ fn write_checksums(folder: &Path, packages: &[&Option<PathBuf>]) -> Result<()> {
 }
 
 /// Runs a command, and returns its standard output.
-fn output(command: &mut Command) -> Result<String> {
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output();
     let output =
         output.with_context(|| format!("cannot run {}", command.get_program().display()))?;
