@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 enum Input {
     Peer(Envelope),
-    /// A command, and a channel for its outcome. The channel closes on a node that does not lead.
-    Propose(&'static str, Sender<Outcome>),
+    /// A command, and a channel for the entry that has applied it. The channel closes on a node
+    /// that does not lead, or if the outcome is unknown.
+    Propose(&'static str, Sender<LogId>),
     Stop,
 }
 
@@ -35,7 +36,7 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
         .expect("valid settings");
     let mut log = Vec::<Entry>::new();
     let mut applied = Vec::new();
-    let mut waiting: BTreeMap<ProposalId, Sender<Outcome>> = BTreeMap::new();
+    let mut waiting: BTreeMap<LogId, Sender<LogId>> = BTreeMap::new();
     let mut tick_at = Instant::now();
     loop {
         match inbox.recv_timeout(tick_at.saturating_duration_since(Instant::now())) {
@@ -44,7 +45,7 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
             }
             Ok(Input::Propose(command, reply)) => {
                 if let Ok(ids) = raft.propose(vec![command.into()]) {
-                    waiting.insert(ids.first, reply);
+                    waiting.insert(ids.first.entry, reply);
                 }
             }
             Ok(Input::Stop) => return applied,
@@ -70,12 +71,18 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
                     raft.fetched(job.id, log.iter().filter(wanted).cloned().collect());
                 }
                 Effect::Apply(job) => {
-                    let last = job.entries.last().expect("never empty").id.index;
-                    applied.extend(job.entries.into_iter().map(|entry| entry.payload));
-                    raft.applied(last).expect("entries that were handed out");
+                    for entry in job.entries {
+                        applied.push(entry.payload);
+                        if let Some(reply) = waiting.remove(&entry.id) {
+                            let _ = reply.send(entry.id);
+                        }
+                        raft.applied(entry.id.index)
+                            .expect("an entry that was handed out");
+                    }
                 }
-                Effect::Outcome(id, outcome) => {
-                    let _ = waiting.remove(&id).map(|reply| reply.send(outcome));
+                Effect::Outcome(_, Outcome::Committed(_)) => {} // The command is not applied yet.
+                Effect::Outcome(id, Outcome::Unknown) => {
+                    waiting.remove(&id.entry);
                 }
                 Effect::Event(_) => {} // A real driver logs the event.
                 other => unreachable!("no reads and no snapshots here: {other:?}"),
@@ -92,14 +99,14 @@ pub(crate) fn main() {
         let peers = peers.clone();
         nodes.push(thread::spawn(move || run(node, &inbox, &peers)));
     }
-    // A client asks one node after another, until the leader has committed its command.
+    // A client asks one node after another, until the leader has applied its command.
     let commands = ["one", "two", "three"];
     let mut asked = peers.values().cycle();
     for command in commands {
         asked.any(|node| {
-            let (reply, outcome) = channel();
+            let (reply, result) = channel();
             node.send(Input::Propose(command, reply)).expect("it runs");
-            matches!(outcome.recv(), Ok(Outcome::Committed(_)))
+            result.recv().is_ok()
         });
     }
     for node in peers.values() {

@@ -25,6 +25,9 @@ pub struct Config {
     /// later responder has. raft-node therefore waits five election timeouts, and shortens the wait
     /// for a dead voter with [`report_silences`](crate::repair::report_silences). 0 turns the
     /// survey off, so that any rolled-back disk can lose committed entries.
+    ///
+    /// After the responses, the node waits for the voter with the most up-to-date log to be
+    /// elected: for the same time, but for at least five election timeouts.
     pub survey_timeout_ticks: Option<u32>,
     /// The seed for election timeouts and request numbers. It is combined with the node's identity,
     /// so all nodes and all groups may use the same one. Outside of tests, draw it at random for
@@ -56,7 +59,8 @@ pub struct Config {
     /// [`ReadError::Busy`](crate::ReadError::Busy). The default is 65,536.
     pub reads_max: usize,
     /// A leader steps down if its disk makes no progress for this many ticks, unless no other voter
-    /// is healthier. See [`health::set_disk_wait`](crate::health::set_disk_wait). The default is 200.
+    /// is healthier. See [`health::set_disk_wait`](crate::health::set_disk_wait). The default is
+    /// 200.
     pub disk_stall_ticks: u32,
     /// When to take snapshots. The default is none: the log grows forever, and the driver needs no
     /// support for snapshots.

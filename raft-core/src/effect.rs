@@ -9,8 +9,11 @@ use crate::types::{Boot, HardState, Index, JobId, LogId, MemberId, NodeId, Term}
 
 /// Identifies a proposal by its log entry.
 ///
-/// Keep the waiting client under [`entry`](Self::entry), and answer it when [`Effect::Apply`] has
-/// the entry with that id.
+/// Keep the client of a command under [`entry`](Self::entry), and answer it when [`Effect::Apply`]
+/// has the entry with that id. Tell it that the result is unknown after [`Outcome::Unknown`], or if
+/// an [`Effect::InstallSnapshot`] covers the entry.
+///
+/// A membership change may need a second entry. It is complete only at its [`Effect::Outcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
     /// The entry that the leader has appended. No other proposal gets the same index and term.
@@ -91,6 +94,8 @@ pub enum Effect {
     /// Finish every earlier [`Effect::Apply`] first. Until you report completion, no entry is
     /// applied and no read becomes ready. Open the file at once, because a newer snapshot may
     /// replace it.
+    ///
+    /// The entries that the snapshot covers are skipped, so stop waiting for their results.
     InstallSnapshot(Snapshot),
     /// Compact the log up to this entry, which a durable snapshot covers. The driver may remove
     /// all, some or none of these entries, at any time.
@@ -206,7 +211,8 @@ pub enum Event {
         term: Term,
     },
     /// The leader has stepped down, because a quorum responded to its heartbeats, but did not
-    /// receive its entries. See [`health::bulk_connection_lost`](crate::health::bulk_connection_lost).
+    /// receive its entries. See
+    /// [`health::bulk_connection_lost`](crate::health::bulk_connection_lost).
     ReplicationStalled {
         /// The term in which this node was the leader.
         term: Term,

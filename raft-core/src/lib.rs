@@ -184,12 +184,13 @@
 //! voters for their terms and logs, before it votes or follows a leader. If one node has forgotten
 //! entries but knows the current membership, and the others respond within
 //! [`Config::survey_timeout_ticks`], nothing committed is lost. The default is one election
-//! timeout. The survey needs no support from the driver. The driver may call [`repair::report_silences`](crate::repair::report_silences), so that a voter which has long been
-//! dead delays restarts less.
+//! timeout. The survey needs no support from the driver. The driver may call
+//! [`repair::report_silences`], so that a voter which has long been dead delays restarts less.
 //!
 //! If these conditions do not hold, nodes can commit different entries at the same index. This is
 //! split brain, which the API calls a *fork*. A node with proof of a fork stops with
-//! [`Effect::Forked`]. [Rollbacks and split brain][docs/rollbacks.md] has the rules and their limits.
+//! [`Effect::Forked`]. [Rollbacks and split brain][docs/rollbacks.md] has the rules and their
+//! limits.
 //!
 //! # Snapshots
 //!
@@ -259,8 +260,9 @@
 //!   memory derive it from the node id, which gives no protection against lost disks.
 //! - **Respond to non-members too.** A new node knows no member yet, a node that was down may not
 //!   know the present leader, and a removed node asks whether it was removed. So the addresses in
-//!   the membership are not enough. Let each node tell its own address when it connects, and respond
-//!   there. With raft-net-tcp, send it in `Local::application`, as the replicated counter does.
+//!   the membership are not enough. Let each node tell its own address when it connects, and use it
+//!   for senders that the membership lacks. With raft-net-tcp, send it in `Local::application`, as
+//!   the replicated counter does.
 //! - **Call [`receive`](Raft::receive) for all waiting envelopes before [`tick`](Raft::tick).**
 //!   After a pause of the process, the node then hears its leader first.
 //! - **Exit the process after an I/O error.** If a write or an fsync fails, the content of the disk

@@ -27,9 +27,9 @@ pub fn set_snapshot_interval_factor(raft: &mut Raft, factor: u32) {
     raft.step(|raft| raft.on_set_snapshot_interval_factor(factor));
 }
 
-/// Asks for an [`PersistJob`](crate::PersistJob) with the commit index, if that has risen. Otherwise, it is
-/// stored only with the next write. Call this before a shutdown, so that the next start applies
-/// the same entries without a leader.
+/// Asks for a [`PersistJob`](crate::PersistJob) with the commit index, if that has risen.
+/// Otherwise, it is stored only with the next write. Call this before a shutdown, so that the next
+/// start applies the same entries without a leader.
 pub fn persist_commit(raft: &mut Raft) {
     raft.step(|raft| {
         if raft.commit > raft.stored_commit {

@@ -35,24 +35,30 @@ fn followers_apply_a_lone_write_within_a_tick() {
     }
 }
 
-#[test]
-fn a_restart_beside_a_dead_voter_pauses_writes_for_less_than_four_election_timeouts() {
-    for seed in xtask_testing::seeds(0..10) {
-        let (mut cluster, leader, [dead, restarted]) = cluster_with_defaults(seed);
-        cluster.crash(dead, 0);
-        cluster.crash(restarted, 0);
-        cluster.start(restarted);
-        let index = write(&mut cluster, leader);
+/// Restarts a follower beside a dead voter, and counts the ticks until the next commit.
+fn pause_ticks(seed: u64) -> u32 {
+    let (mut cluster, leader, [dead, restarted]) = cluster_with_defaults(seed);
+    cluster.crash(dead, 0);
+    cluster.crash(restarted, 0);
+    cluster.start(restarted);
+    let index = write(&mut cluster, leader);
 
-        // One timeout for the survey, and at most two for an election.
-        for _ in 0..390 {
-            cluster.tick(leader, 1);
-            cluster.tick(restarted, 1);
-            cluster.deliver_all();
-        }
-        let commit = cluster.raft(restarted).commit();
-        assert!(commit >= index, "{commit} is committed, not {index}");
+    let mut ticks = 0;
+    while cluster.raft(leader).commit() < index {
+        cluster.tick(leader, 1);
+        cluster.tick(restarted, 1);
+        cluster.deliver_all();
+        ticks += 1;
+        assert!(ticks < 1000, "seed {seed}: nothing is committed");
     }
+    ticks
+}
+
+#[test]
+fn a_restart_beside_a_dead_voter_usually_pauses_writes_for_at_most_two_seconds() {
+    let mut pauses: Vec<u32> = (0..21).map(pause_ticks).collect();
+    pauses.sort_unstable();
+    assert!(pauses[10] <= 200 && pauses[20] <= 320, "{pauses:?}");
 }
 
 /// The voter with the entry may need almost two election timeouts to campaign. A survey that gave

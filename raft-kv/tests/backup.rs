@@ -14,7 +14,7 @@ use raft_kv::{Server, ServerConfig};
 use raft_kv_api::{Command, Operation, Put, Reply, SessionReply};
 use raft_kv_state::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
 use raft_kv_state::{Settings, Store, StoreSessions, with_sessions};
-use raft_log::SnapshotEncoder;
+use raft_log::advanced::SnapshotEncoder;
 use raft_node::StateMachine;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{self, SnapshotHead};

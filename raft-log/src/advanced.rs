@@ -7,6 +7,7 @@
 //!   even without segments. [`remove_corrupt_files`] ends a repair.
 //! - **Full disk.** [`use_reserve`] writes records that cannot wait, and [`return_space`] deletes
 //!   the segments that the log keeps for reuse.
+//! - **Backups.** [`SnapshotEncoder`] writes a snapshot file outside of a log.
 //! - **Before opening.** [`peek_identity`] and [`check_superblock`] read a closed log.
 //!   [`AdvancedOptions::defers_cleanup`] keeps obsolete files until [`clean_up`].
 
@@ -15,5 +16,6 @@ pub use crate::log::{is_watermark_current, retire_segments};
 pub use crate::open::{clean_up, peek_identity, peek_identity_with, return_space};
 pub use crate::options::{AdvancedOptions, FALLBACK_BYTES_MAX};
 pub use crate::scrub::{check_superblock, scrub, segment_files};
+pub use crate::snapshot::SnapshotEncoder;
 pub use crate::superblock::SUPERBLOCK;
 pub use crate::threads::is_log_thread;

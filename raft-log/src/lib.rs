@@ -44,8 +44,8 @@
 //! readers keep working. A failed snapshot does not affect the log. If the mark comes later,
 //! [`Snapshots::find`] returns the finished snapshot.
 //!
-//! To write and read snapshot files outside a log, such as backups, use [`SnapshotEncoder`] and
-//! [`SnapshotReader::open_file`].
+//! To write and read snapshot files outside a log, such as backups, use
+//! [`advanced::SnapshotEncoder`] and [`SnapshotReader::open_file`].
 //!
 //! # Full disk
 //!
@@ -127,7 +127,6 @@ pub use prepare_segment::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
 pub use snapshot::{
-    FinishedSnapshot, SnapshotCorruption, SnapshotEncoder, SnapshotId, SnapshotReadError,
-    SnapshotReader, SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter,
-    Snapshots,
+    FinishedSnapshot, SnapshotCorruption, SnapshotId, SnapshotReadError, SnapshotReader,
+    SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter, Snapshots,
 };

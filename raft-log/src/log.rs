@@ -702,9 +702,9 @@ pub fn is_watermark_current<F: Files>(log: &Log<F>) -> bool {
     log.is_watermark_current
 }
 
-/// Prepares to remove corruption that [`advanced::scrub`](crate::advanced::scrub) has found: rewrites the superblock, and
-/// continues in a new segment. Returns the last index. [Compacting](Log::compact) up to there
-/// removes all earlier segments.
+/// Prepares to remove corruption that [`advanced::scrub`](crate::advanced::scrub) has found:
+/// rewrites the superblock, and continues in a new segment. Returns the last index.
+/// [Compacting](Log::compact) up to there removes all earlier segments.
 ///
 /// # Errors
 /// See [`Log::commit`].

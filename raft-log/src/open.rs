@@ -281,7 +281,8 @@ pub fn return_space<F: Files>(log: &mut Log<F>, free_bytes: u64) -> Result<(), O
 }
 
 /// Removes the snapshots that [`Log::open`] has found obsolete, and prepares the next segment.
-/// With [`defers_cleanup`](crate::advanced::AdvancedOptions::defers_cleanup), call it before the first commit.
+/// With [`defers_cleanup`](crate::advanced::AdvancedOptions::defers_cleanup), call it before the
+/// first commit.
 ///
 /// # Errors
 /// [`OpenError::Io`].

@@ -55,8 +55,8 @@ pub struct AdvancedOptions {
     pub background: bool,
     /// Whether to keep obsolete files when the log is opened, because they may hold the only copy
     /// of data that the caller then finds corrupt. Old snapshots stay until
-    /// [`advanced::clean_up`](crate::advanced::clean_up). Compacted segments stay until later writes begin a
-    /// segment or compact the log. Default: `false`.
+    /// [`advanced::clean_up`](crate::advanced::clean_up). Compacted segments stay until later
+    /// writes begin a segment or compact the log. Default: `false`.
     ///
     /// Opening still finishes the last compaction, and reuses a segment if the disk is full.
     pub defers_cleanup: bool,

@@ -1,5 +1,6 @@
 //! Prepares the next segment before it is needed, from a spare file if there is one. A new thread
-//! does this for each segment, or the caller itself if [`Options::background`] is off.
+//! does this for each segment, or the caller itself if [`advanced::AdvancedOptions::background`] is
+//! off.
 
 use std::io::ErrorKind;
 use std::sync::Arc;

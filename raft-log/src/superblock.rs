@@ -48,8 +48,8 @@ pub(crate) struct SuperblockContent {
     pub(crate) identity: Vec<u8>,
     /// The first segment after the last repair. Files with lower numbers belong to the corrupt log.
     pub(crate) corrupt_below: u64,
-    /// The caller's [fallback](crate::advanced::set_fallback), a small value that survives the loss of all
-    /// segments. Empty if there is none.
+    /// The caller's [fallback](crate::advanced::set_fallback), a small value that survives the loss
+    /// of all segments. Empty if there is none.
     pub(crate) fallback: Vec<u8>,
 }
 

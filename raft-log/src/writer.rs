@@ -2,8 +2,8 @@
 //!
 //! While one commit is being synced, the next batches collect in the queue. Then they are committed
 //! together, with one sync. A callback on the writer's thread reports each commit. A batch that
-//! is submitted out of order is rejected at once. Any other invalid batch is a bug in the caller, and
-//! ends the writer after committing everything before it.
+//! is submitted out of order is rejected at once. Any other invalid batch is a bug in the caller,
+//! and ends the writer after committing everything before it.
 //!
 //! # Full disk
 //!
@@ -46,8 +46,8 @@ use queue::{BatchQueue, WriterTask};
 pub struct OwnedBatch {
     /// A number chosen by the caller, which [`Completion`] repeats. It must rise with each batch.
     pub job: u64,
-    /// Replaces the [fallback](crate::advanced::set_fallback), a small value that survives the loss of all
-    /// segments.
+    /// Replaces the [fallback](crate::advanced::set_fallback), a small value that survives the loss
+    /// of all segments.
     pub fallback: Option<Box<[u8]>>,
     /// Replaces the log's [metadata](Batch::metadata).
     pub metadata: Option<Bytes>,
@@ -57,11 +57,11 @@ pub struct OwnedBatch {
     pub truncate_from: Option<u64>,
     /// The records to [append](Batch::append).
     pub records: Vec<OwnedRecord>,
-    /// Whether the records may use the space that is [reserved](crate::advanced::use_reserve) for a full
-    /// disk. Batches before this one in the queue must fit as well.
+    /// Whether the records may use the space that is [reserved](crate::advanced::use_reserve) for a
+    /// full disk. Batches before this one in the queue must fit as well.
     pub use_reserve: bool,
-    /// Whether to [remove the corrupt files](crate::advanced::remove_corrupt_files) that a repair has kept,
-    /// after this batch is durable.
+    /// Whether to [remove the corrupt files](crate::advanced::remove_corrupt_files) that a repair
+    /// has kept, after this batch is durable.
     pub remove_corrupt_files: bool,
 }
 
@@ -224,17 +224,13 @@ pub enum SubmitError {
     /// The writer was closed or has failed.
     #[error("the writer has stopped; nothing more can be written")]
     Closed(OwnedBatch),
-    /// The first record does not follow the records that were submitted before. The writer goes on.
+    /// The first record does not follow the records that were submitted before, or the job number
+    /// is lower than the previous one. The writer goes on.
     #[error(
-        "the next record must have index {expected}; if several threads submit, let each choose its indexes and submit under \
-         one lock"
+        "job {} is out of order: each batch must continue the indexes and the job numbers of the previous one",
+        .0.job
     )]
-    OutOfOrder {
-        /// The rejected batch.
-        batch: OwnedBatch,
-        /// The index that its first record needs.
-        expected: u64,
-    },
+    OutOfOrder(OwnedBatch),
 }
 
 /// Why [`Writer::close`] did not write everything.
@@ -347,8 +343,8 @@ impl<F: Files> Writer<F> {
         self.queue.request_compaction(up_to)
     }
 
-    /// Calls [`advanced::retire_segments`](crate::advanced::retire_segments), and reports [`Completion::Retired`]. On a full disk, nothing
-    /// is reported: scrub the log again later.
+    /// Calls [`advanced::retire_segments`], and reports [`Completion::Retired`]. On a full disk,
+    /// nothing is reported: scrub the log again later.
     pub fn retire_segments(&self) {
         self.queue.request_retire_segments();
     }

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use raft_core::{
-    ClusterId, Config, Effect, Incarnation, LogId, MemberId, Membership, NodeId, Raft, Storage,
-    conformance,
+    ClusterId, Config, Effect, Incarnation, LogId, MemberId, Membership, NodeId, Payload, Raft,
+    SnapshotPolicy, Storage, conformance,
 };
 use raft_log::storage::{LogStorage, StorageError};
 use raft_log::{Batch, Log, Options};
@@ -23,6 +23,81 @@ fn open(dir: &Path) -> Result<LogStorage, StorageError> {
 fn the_storage_passes_the_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
     conformance::check(|group| open(&dir.path().join(group.to_string())));
+}
+
+/// Stands for a database, which survives restarts.
+#[derive(Default)]
+struct StateOnDisk {
+    commands: u64,
+    applied: LogId,
+}
+
+/// Starts a node, commits one command, and stops the node.
+fn run_one_command(dir: &Path, config: Config, state: &mut StateOnDisk) {
+    let (mut storage, incarnation) = LogStorage::open(dir, options()).unwrap();
+    let member = MemberId {
+        node: NodeId(1),
+        incarnation,
+    };
+    let voters = Membership::of_voters([(member, Default::default())]).ok();
+    let opened = Raft::open(
+        config,
+        ClusterId([7; 16]),
+        member,
+        voters,
+        &mut storage,
+        state.applied,
+    )
+    .unwrap();
+    assert_eq!(opened.state, None, "the state is not behind its snapshot");
+    let mut raft = opened.raft;
+
+    let mut is_proposed = false;
+    for _ in 0..10 {
+        raft.tick(1);
+        is_proposed = is_proposed || raft.propose(vec!["add 1".into()]).is_ok();
+        while let Some(effect) = raft.next_effect() {
+            match effect {
+                Effect::Persist(job) => {
+                    storage.persist(&job).unwrap();
+                    raft.persisted(job.id).unwrap();
+                }
+                Effect::FetchLog(job) => raft.fetched(job.id, storage.fetch(&job).unwrap()),
+                Effect::Apply(job) => {
+                    for entry in job.entries {
+                        state.commands += u64::from(matches!(entry.payload, Payload::Command(_)));
+                        state.applied = entry.id;
+                        raft.applied(entry.id.index).unwrap();
+                    }
+                }
+                Effect::TakeSnapshot(snapshot) => {
+                    storage.save_snapshot(&snapshot, &[]).unwrap();
+                    raft.snapshot_taken(snapshot.last).unwrap();
+                }
+                Effect::CompactLog { up_to } => storage.compact(up_to).unwrap(),
+                _ => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn a_state_on_disk_gets_no_command_twice() {
+    let mut on_demand = SnapshotPolicy::new();
+    on_demand.entries_max = 4;
+    on_demand.on_demand = true;
+
+    for policy in [None, Some(on_demand)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config::new(1);
+        config.snapshots = policy;
+
+        let mut state = StateOnDisk::default();
+        for starts in 1..=5 {
+            run_one_command(dir.path(), config.clone(), &mut state);
+            assert_eq!(state.commands, starts, "{policy:?}");
+        }
+    }
 }
 
 #[test]

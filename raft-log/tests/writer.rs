@@ -116,28 +116,21 @@ fn a_batch_out_of_order_is_returned_and_the_writer_goes_on() {
     let (writer, _completions) =
         spawn_writer(open_with(&disk, options()), WriterOptions::default());
 
-    let Err(SubmitError::OutOfOrder {
-        batch: early,
-        expected: 1,
-    }) = writer.submit(batch(2, 1))
-    else {
+    let Err(SubmitError::OutOfOrder(early)) = writer.submit(batch(2, 1)) else {
         panic!("record 2 was accepted before record 1");
     };
     writer.submit(batch(1, 1)).unwrap();
     writer.submit(early).unwrap();
-    assert_matches!(
-        writer.submit(batch(2, 1)),
-        Err(SubmitError::OutOfOrder { expected: 3, .. })
-    );
+    assert_matches!(writer.submit(batch(2, 1)), Err(SubmitError::OutOfOrder(_)));
 
     // A truncation decides the next index, even without records.
     let mut truncation = OwnedBatch::default();
     truncation.truncate_from = Some(2);
+    let with_old_job = writer.submit(truncation.clone());
+    assert_matches!(with_old_job, Err(SubmitError::OutOfOrder(_)));
+    truncation.job = 3;
     writer.submit(truncation).unwrap();
-    assert_matches!(
-        writer.submit(batch(3, 1)),
-        Err(SubmitError::OutOfOrder { expected: 2, .. })
-    );
+    assert_matches!(writer.submit(batch(3, 1)), Err(SubmitError::OutOfOrder(_)));
 
     writer.close().unwrap();
     assert_eq!(open_with(&disk, options()).last_index(), 1);

@@ -1,6 +1,7 @@
 //! Optional: the parts for simulators, transports of your own, and servers with many clients.
 //!
-//! - **Without I/O.** [`Connection`] is the protocol as a state machine, without sockets or a clock.
+//! - **Without I/O.** [`Connection`] is the protocol as a state machine, without sockets or a
+//!   clock.
 //! - **A transport of your own.** A [`Transport`](crate::Transport) turns a [`Socket`] into a
 //!   [`Secured`] stream. [`OnlyTls`] wraps one, and rejects connections without TLS.
 //! - **Issuing certificates.** [`node_name`], [`user_name`] and [`ANY_NODE`] are the DNS names that

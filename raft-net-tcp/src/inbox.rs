@@ -94,9 +94,10 @@ impl Inbox {
         frames
     }
 
-    /// Closes the listener and its connections, and waits until all replies are sent. Frames that
-    /// the caller has not taken get no reply. If a client does not read its replies, the wait ends
-    /// with that connection's timeouts.
+    /// Closes the listener and its connections, and waits until the replies are sent. Reply first:
+    /// later replies fail.
+    ///
+    /// It waits for each connection as [`Receiver::close`](crate::Receiver::close) does.
     pub async fn close(mut self) {
         self.frames.close();
         let _ = (&mut self.accept_task).await;

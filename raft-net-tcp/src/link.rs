@@ -153,8 +153,10 @@ impl Receiver {
     }
 
     /// Closes the connection, as dropping does, and waits until the queued frames are sent. Call
-    /// this before the process exits, or they may be lost. If the other side does not read them,
-    /// the wait ends with the connection's timeouts.
+    /// this before the process exits, or they may be lost.
+    ///
+    /// If the other side stops reading, it may lose the last frames after a second. If it reads
+    /// slowly, the wait may be long, so limit it with `tokio::time::timeout`.
     pub async fn close(mut self) {
         self.send_queue.close();
         let _ = (&mut self.task).await;

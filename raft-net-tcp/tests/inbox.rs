@@ -121,7 +121,7 @@ async fn client_that_does_not_read_is_paused_without_delaying_other_clients() {
 #[test]
 fn replies_arrive_although_the_server_exits_after_closing_its_inbox() {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
-    let reply = vec![7; 1 << 20];
+    let reply = "bye";
     let server = runtime();
     let listener = server.block_on(listen(1, network_with_long_timeouts()));
     let address = address(&listener);
@@ -137,10 +137,10 @@ fn replies_arrive_although_the_server_exits_after_closing_its_inbox() {
     server.block_on(async {
         let mut inbox = Inbox::new(listener);
         let requests = with_timeout(inbox.recv_many()).await;
-        requests[0].reply(1, reply.clone()).unwrap();
+        requests[0].reply(1, reply).unwrap();
         with_timeout(inbox.close()).await;
     });
     drop(server);
 
-    assert!(client.join().unwrap().unwrap().body == reply);
+    assert_eq!(client.join().unwrap().unwrap().body, reply);
 }

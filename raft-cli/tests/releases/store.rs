@@ -10,7 +10,7 @@ use raft_kv::{Server, ServerConfig};
 use raft_kv_api::Command;
 use raft_kv_state::backup::Backup;
 use raft_kv_state::{Settings, StoreSessions, with_sessions};
-use raft_log::SnapshotEncoder;
+use raft_log::advanced::SnapshotEncoder;
 use raft_node::{LogId, NodeConfig, StateMachine};
 use raft_node_machine::wire::encode_snapshot_head;
 use serde_json::{Value, json};

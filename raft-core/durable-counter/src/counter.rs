@@ -8,13 +8,13 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use postcard::{from_bytes, to_stdvec};
 use raft_core::*;
 use raft_log::storage::LogStorage;
 use raft_net_tcp::{Inbox, Incoming};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use crate::network::{ENVELOPE, Network};
 
@@ -129,10 +129,11 @@ fn config() -> Config {
 impl Node {
     /// Runs until the node is removed. A removed leader first transfers its leadership.
     async fn run(mut self, mut inbox: Inbox) -> Result<()> {
-        let mut ticked_at = Instant::now();
+        let mut next_tick_at = Instant::now();
         while !self.is_removed || self.raft.role() == RoleName::Leader {
             // All requests that have arrived share one write to the disk.
-            for incoming in timeout(TICK, inbox.recv_many()).await.unwrap_or_default() {
+            let frames = timeout_at(next_tick_at, inbox.recv_many()).await;
+            for incoming in frames.unwrap_or_default() {
                 if incoming.frame.kind == ENVELOPE {
                     self.receive(&incoming)?;
                 } else {
@@ -140,10 +141,14 @@ impl Node {
                 }
             }
 
-            if ticked_at.elapsed() >= TICK {
-                ticked_at = Instant::now();
-                self.raft.tick(1);
+            // Pass all elapsed ticks in one call, so that the core can recognize a pause.
+            let mut ticks = 0;
+            while next_tick_at <= Instant::now() {
+                next_tick_at += TICK;
+                ticks += 1;
             }
+            self.raft.tick(ticks);
+
             while let Some(effect) = self.raft.next_effect() {
                 self.handle_effect(effect)?;
             }
@@ -261,10 +266,7 @@ impl Node {
                     self.raft.snapshot_transfer_ended(id, sent);
                 }
             }
-            Effect::InstallSnapshot(snapshot) => {
-                self.total = self.load_total(&snapshot)?.ok_or("a snapshot is missing")?;
-                self.raft.snapshot_installed(snapshot.last)?;
-            }
+            Effect::InstallSnapshot(snapshot) => self.install(&snapshot)?,
             Effect::CompactLog { up_to } => self.storage.compact(up_to)?,
 
             // A committed write gets its reply when it is applied.
@@ -284,12 +286,24 @@ impl Node {
                 eprintln!("{event:?}");
                 match event {
                     Event::MembershipCommitted { .. } => {
-                        self.network.keep_only(self.raft.membership());
+                        self.network.forget_removed(&self.raft);
                     }
                     Event::Removed { .. } => self.is_removed = true,
                     _ => {}
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn install(&mut self, snapshot: &Snapshot) -> Result<()> {
+        self.total = self.load_total(snapshot)?.ok_or("a snapshot is missing")?;
+        self.raft.snapshot_installed(snapshot.last)?;
+
+        // If this node was the leader, the snapshot has skipped the entries of its clients.
+        let is_write = |awaited: &Awaited, _: &mut _| matches!(awaited, Awaited::Apply(_));
+        for (_, client) in self.clients.extract_if(is_write) {
+            reply(&client, "unknown".into());
         }
         Ok(())
     }

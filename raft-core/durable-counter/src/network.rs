@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use raft_core::{Envelope, MemberId, Membership};
+use raft_core::{Envelope, MemberId, Membership, Raft};
 use raft_net_tcp::{
     AdmitAll, Dial, Hello, Inbox, Listener, Local, NetworkConfig, Overflow, Peer, ProcessIdentity,
     Role, Versions,
@@ -79,20 +79,23 @@ impl Network {
     }
 
     /// Stops reconnecting to removed nodes. If one of them asks again, it still gets a response.
-    pub(crate) fn keep_only(&mut self, membership: &Membership) {
-        self.told_addresses.retain(|id, _| membership.contains(*id));
-        let in_use: Vec<String> = membership
-            .members()
-            .filter_map(|(id, _)| self.address_of(id, membership))
+    pub(crate) fn forget_removed(&mut self, raft: &Raft) {
+        // While this node catches up, its membership may lack the leader.
+        self.told_addresses
+            .retain(|id, _| Some(id.node) == raft.leader());
+
+        let members = raft.membership().members().map(|(id, _)| id);
+        let in_use: Vec<String> = members
+            .chain(self.told_addresses.keys().copied())
+            .filter_map(|id| self.address_of(id, raft.membership()))
             .collect();
         self.peers.retain(|address, _| in_use.contains(address));
     }
 
     fn address_of(&self, member: MemberId, membership: &Membership) -> Option<String> {
-        if let Some(address) = self.told_addresses.get(&member) {
-            return Some(address.clone());
+        match membership.members().find(|(id, _)| *id == member) {
+            Some((_, context)) => Some(String::from_utf8_lossy(context).into_owned()),
+            None => self.told_addresses.get(&member).cloned(),
         }
-        let (_, context) = membership.members().find(|(id, _)| *id == member)?;
-        Some(String::from_utf8_lossy(context).into_owned())
     }
 }

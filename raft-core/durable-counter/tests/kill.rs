@@ -450,7 +450,8 @@ async fn a_node_that_has_seen_a_fork_does_not_start_again() {
         .await
         .unwrap();
     // The node exits, and sends no reply.
-    client.request(2, body).await.unwrap_err();
+    let reply = timeout(WAIT_TIMEOUT, client.request(2, body)).await;
+    reply.expect("the node has not stopped").unwrap_err();
 
     assert!(!cluster.process(1).wait(WAIT_TIMEOUT).unwrap().success());
     let error = cluster.start_and_fail(1);

@@ -117,10 +117,11 @@ pub fn preferred_leaders(raft: &Raft) -> impl Iterator<Item = NodeId> {
 impl Raft {
     /// Transfers leadership to `to`, or to the best voter if `to` is none. Returns the target.
     ///
-    /// The best voter has responded recently, [reaches a quorum](crate::repair::report_silences), is
-    /// reachable by clients, has free disk space, has all committed entries, has had no stall of
+    /// The best voter has responded recently, [reaches a quorum](crate::repair::report_silences),
+    /// is reachable by clients, has free disk space, has all committed entries, has had no stall of
     /// its disk, has not failed to take over, has the highest priority, is not
-    /// [slow](crate::health::set_delays), has the fastest disk, and has the longest log, in this order.
+    /// [slow](crate::health::set_delays), has the fastest disk, and has the longest log, in this
+    /// order.
     ///
     /// The leader rejects proposals and membership changes until the target takes over, for at most
     /// an election timeout. It still serves reads. If the transfer fails,

@@ -215,7 +215,8 @@ impl Raft {
     /// If the set of voters changes, the cluster uses joint consensus. If leadership changes
     /// meanwhile, a new leader that has the joint configuration completes the change. Exactly one
     /// [`Effect::Outcome`] follows, and [`Outcome::Committed`] names the entry of the final
-    /// membership.
+    /// membership. Wait for it before you stop a removed node: the returned id has only the
+    /// change's first entry, and joint consensus still needs the old voters.
     ///
     /// # Errors
     /// If the change was not appended. [`ChangeError::NoChange`] means that the membership is

@@ -8,7 +8,8 @@ use crate::types::{Index, NodeId};
 use crate::util::dequeue_if::Dequeue;
 
 /// Whether this node is the leader, and a follower that was sent the whole log has not been
-/// sent the current commit index. See [`tuning::broadcast_commit`](crate::tuning::broadcast_commit).
+/// sent the current commit index. See
+/// [`tuning::broadcast_commit`](crate::tuning::broadcast_commit).
 #[must_use]
 pub fn needs_commit_broadcast(raft: &Raft) -> bool {
     let Role::Leader(leadership) = &raft.role else {
@@ -21,7 +22,8 @@ pub fn needs_commit_broadcast(raft: &Raft) -> bool {
     peers.any(|peer| peer.sent_commit < raft.commit && peer.was_sent_up_to(last))
 }
 
-/// Sends the commit index to all followers now, if [`tuning::needs_commit_broadcast`](crate::tuning::needs_commit_broadcast) is true.
+/// Sends the commit index to all followers now, if
+/// [`tuning::needs_commit_broadcast`](crate::tuning::needs_commit_broadcast) is true.
 ///
 /// Without this call, followers learn it from the next `AppendEntries`, or at the next tick. Call
 /// this only if clients wait on followers, and after a short delay. Otherwise it costs an

@@ -16,8 +16,8 @@ pub async fn wait_for_permanent_failure(client: &Client) {
     client.inner.wait_for_permanent_failure().await;
 }
 
-/// All addresses that a client knows: first the connected ones, then the other members, then the other given
-/// endpoints.
+/// All addresses that a client knows: first the connected ones, then the other members, then the
+/// other given endpoints.
 pub fn known_addresses(client: &Client) -> Vec<String> {
     client.inner.known_addresses()
 }

@@ -158,11 +158,11 @@ into_future!(BeginWatch::begin -> Watch, WatchError);
 
 /// A watch. It returns every change once and in order, even if nodes fail. Dropping it ends it.
 ///
-/// At most 1 MiB of changes (see [`stream_bytes_max`](crate::advanced::MachineConfig::stream_bytes_max)) are
-/// buffered for [`next`](Watch::next), or 16 times as much within a large revision. If more are
-/// pending, the watch pauses, and later continues from the store's history. If the history is
-/// compacted meanwhile, the error is [`WatchError::Compacted`]. A paused watch does not delay other
-/// requests.
+/// At most 1 MiB of changes (see
+/// [`stream_bytes_max`](crate::advanced::MachineConfig::stream_bytes_max)) are buffered for
+/// [`next`](Watch::next), or 16 times as much within a large revision. If more are pending, the
+/// watch pauses, and later continues from the store's history. If the history is compacted
+/// meanwhile, the error is [`WatchError::Compacted`]. A paused watch does not delay other requests.
 ///
 /// ```no_run
 /// use raft_kv_client::api::{Event, KeyRange};

@@ -35,8 +35,8 @@ pub enum WatchMessage {
         revision: Revision,
     },
     /// The watch has ended: it was rejected or [compacted](crate::api::RevisionError::Compacted),
-    /// there are too many watches, retrying is [pointless](crate::advanced::permanent_failure), or the
-    /// request machine is closed.
+    /// there are too many watches, retrying is [pointless](crate::advanced::permanent_failure), or
+    /// the request machine is closed.
     Ended(Failure),
 }
 

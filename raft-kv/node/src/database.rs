@@ -3,7 +3,12 @@
 //! Implement [`Database`] for an engine, and start it with [`DatabaseHandle::start`].
 //! `examples/redb.rs` does that for redb.
 //!
-//! `docs/databases.md` says what a node does with the database, and what operators should know.
+//! # Other documents
+//!
+//! [docs/databases.md] in the repository says what a node does with the database, and what
+//! operators should know.
+//!
+//! [docs/databases.md]: #other-documents
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -151,7 +151,7 @@ pub enum Oversized {
     Record(u64),
     /// The metadata. The limit is [`METADATA_BYTES_MAX`](crate::METADATA_BYTES_MAX).
     Metadata,
-    /// The fallback. The limit is [`FALLBACK_BYTES_MAX`](crate::FALLBACK_BYTES_MAX).
+    /// The fallback. The limit is [`FALLBACK_BYTES_MAX`](crate::advanced::FALLBACK_BYTES_MAX).
     Fallback,
     /// The whole batch, with the headers of its records. The limit is half of
     /// [`SEGMENT_BYTES_MAX`](crate::SEGMENT_BYTES_MAX).

@@ -58,10 +58,11 @@ fn name_after_repair(name: &str, names: &[String]) -> String {
 
 impl<F: Files> Salvage<F> {
     /// Replaces the log with its readable part, and gives it this metadata and
-    /// [fallback](crate::advanced::set_fallback). Then it can be opened. The identity in `options` is ignored.
+    /// [fallback](crate::advanced::set_fallback). Then it can be opened. The identity in `options`
+    /// is ignored.
     ///
     /// The repaired log looks like one that never had more records. So **the metadata must record
-    /// what was lost**. The corrupt files stay until [`advanced::remove_corrupt_files`](crate::advanced::remove_corrupt_files).
+    /// what was lost**. The corrupt files stay until [`advanced::remove_corrupt_files`].
     ///
     /// # Errors
     /// [`OpenError::Io`], also if the disk is full, [`OpenError::Locked`] or

@@ -13,6 +13,7 @@ struct QueueState {
     /// The last index of the log after all accepted batches. It is unknown after a snapshot that
     /// may have replaced the log, until the next record.
     last_index: Option<u64>,
+    last_job: u64,
     /// The index of a requested compaction. A compaction overtakes all batches, because they may
     /// need the space that it frees.
     compact_up_to: Option<u64>,
@@ -105,12 +106,15 @@ impl BatchQueue {
             (None, Some(SnapshotMark::Installed(_))) => None,
             (None, _) => state.last_index,
         };
-        let expected = previous.and_then(|index| index.checked_add(1));
-        if let (Some(expected), Some(first)) = (expected, batch.records.first())
-            && first.index != expected
-        {
-            return Err(SubmitError::OutOfOrder { batch, expected });
+        let has_gap = match (previous, batch.records.first()) {
+            (Some(previous), Some(first)) => previous.checked_add(1) != Some(first.index),
+            _ => false,
+        };
+        // A reported job number covers all lower ones, so none of those may be written later.
+        if has_gap || batch.job < state.last_job {
+            return Err(SubmitError::OutOfOrder(batch));
         }
+        state.last_job = batch.job;
         state.last_index = batch.records.last().map(|last| last.index).or(previous);
 
         state.bytes += bytes;

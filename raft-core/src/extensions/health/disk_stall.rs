@@ -41,8 +41,9 @@ pub struct Stalls {
     /// The longest stall of a write to the log.
     pub log_ticks: u32,
     /// The longest stall of a disk operation other than a write to the log. See
-    /// [`health::set_disk_wait`](crate::health::set_disk_wait). It is at least 1 after a recent [`Event::ReplicationStalled`], so
-    /// that leaders of all versions prefer other targets for a transfer.
+    /// [`health::set_disk_wait`](crate::health::set_disk_wait). It is at least 1 after a recent
+    /// [`Event::ReplicationStalled`], so that leaders of all versions prefer other targets for a
+    /// transfer.
     pub driver_ticks: u32,
 }
 

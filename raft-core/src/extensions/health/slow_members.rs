@@ -37,7 +37,8 @@ const SLOW_CONFIRMATION_TIMEOUTS: u64 = 3;
 /// writes, the latency is not measured again, and a rate says nothing.
 pub(crate) const ENTRIES_PER_MEASUREMENT_MIN: u64 = 10;
 
-/// The fsync latency and CPU wait time of a node. See [`health::set_delays`](crate::health::set_delays).
+/// The fsync latency and CPU wait time of a node. See
+/// [`health::set_delays`](crate::health::set_delays).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Delays {

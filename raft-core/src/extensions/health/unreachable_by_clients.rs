@@ -1,7 +1,8 @@
 //! Keeps leadership away from a node that clients cannot connect to.
 //!
 //! Such an *unusable* node can still replicate and vote, so Raft sees no reason to replace it as
-//! the leader. Only the driver can notice the problem, and reports it with [`health::set_unusable`](crate::health::set_unusable).
+//! the leader. Only the driver can notice the problem, and reports it with
+//! [`health::set_unusable`](crate::health::set_unusable).
 //!
 //! # Where it enters the protocol
 //!

@@ -22,8 +22,8 @@
 //!   the timeouts. `raft-core/src/raft.rs::ticks_until_deadline` wakes the driver for that.
 //! - `raft-core/src/step.rs::dispatch` calls `on_survey_request`, and
 //!   `raft-core/src/step.rs::on_response` calls `on_survey_response`.
-//! - `raft-core/src/step.rs::on_envelope` and `raft-core/src/repair.rs::report_silences` record which
-//!   voters are silent.
+//! - `raft-core/src/step.rs::on_envelope` and `raft-core/src/repair.rs::report_silences` record
+//!   which voters are silent.
 //! - `raft-core/src/election/voter.rs::check_up_to_date` calls `Survey::allows_vote_for`, and
 //!   `raft-core/src/election/voter.rs::check_vote` calls `Survey::may_have_voted_in`. Both can
 //!   reject a vote.

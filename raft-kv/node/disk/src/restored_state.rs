@@ -9,8 +9,9 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use raft_core::{LogId, Raft};
+use raft_log::advanced::SnapshotEncoder;
 use raft_log::advanced::peek_identity_with;
-use raft_log::{FileHandle, Files, Options, SnapshotEncoder, SnapshotReader};
+use raft_log::{FileHandle, Files, Options, SnapshotReader};
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{self, RestoredState, RestoredStateHead};
 use raft_node_replica::bootstrap::NodeAddresses;

@@ -5,7 +5,8 @@ use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf};
 
-use raft_log::{Files, OsFiles, SnapshotEncoder};
+use raft_log::advanced::SnapshotEncoder;
+use raft_log::{Files, OsFiles};
 
 use super::{
     BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, NewerBackup, temp_file,

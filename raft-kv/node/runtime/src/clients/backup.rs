@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use raft_log::SnapshotEncoder;
+use raft_log::advanced::SnapshotEncoder;
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
 use raft_node_protocol::access::{AUDIT_TARGET, Caller};

@@ -88,7 +88,7 @@ impl<S: Service> NodeLoop<S> {
             // That ends the loop. Until then, nothing becomes durable, so nothing is acknowledged.
             Ok(()) | Err(SubmitError::Closed(_)) => Ok(()),
             // The writer's queue is never full, because it is unbounded. The replica's own
-            // backpressure limits the pending writes.
+            // backpressure limits the pending writes. A job out of order would be a bug.
             Err(error) => Err(Exit::Log(error.to_string())),
         }
     }
