@@ -2,7 +2,7 @@ name: Release
 
 on:
   push:
-    tags: ["v[0-9]*"]
+    tags: ["v[0-9]+.[0-9]+.[0-9]+"]
 
 permissions:
   contents: read
@@ -28,6 +28,7 @@ jobs:
         run: |
           version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
           test "$GITHUB_REF_NAME" = "v$version" || { echo "Cargo.toml has version $version"; exit 1; }
+          grep -q "^## $version " CHANGELOG.md || { echo "CHANGELOG.md lacks $version"; exit 1; }
       - run: cargo xtask package all
       - uses: actions/upload-artifact@v4
         with:
@@ -61,5 +62,7 @@ jobs:
           GH_TOKEN: ${{ github.token }}
         run: |
           notes="Read the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md) before you upgrade.
+          The binaries need the glibc of Debian 12, or a newer one.
+          For the Helm chart, push the image to your own registry, and set \`image.repository\`.
           To verify a file, run \`gh attestation verify FILE --repo $GH_REPO\`."
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes "$notes" raft-kv* SHA256SUMS

@@ -260,9 +260,9 @@
 //!   memory derive it from the node id, which gives no protection against lost disks.
 //! - **Respond to non-members too.** A new node knows no member yet, a node that was down may not
 //!   know the present leader, and a removed node asks whether it was removed. So the addresses in
-//!   the membership are not enough. Let each node tell its own address when it connects, and use it
-//!   for senders that the membership lacks. With raft-net-tcp, send it in `Local::application`, as
-//!   the replicated counter does.
+//!   the membership are not enough. Let each node tell its own address when it connects, and
+//!   respond there: the sender may also have moved since. With raft-net-tcp, send it in
+//!   `Local::application`, as the replicated counter does.
 //! - **Call [`receive`](Raft::receive) for all waiting envelopes before [`tick`](Raft::tick).**
 //!   After a pause of the process, the node then hears its leader first.
 //! - **Exit the process after an I/O error.** If a write or an fsync fails, the content of the disk

@@ -44,7 +44,7 @@ use queue::{BatchQueue, WriterTask};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OwnedBatch {
-    /// A number chosen by the caller, which [`Completion`] repeats. It must rise with each batch.
+    /// A number chosen by the caller, which [`Completion`] repeats. It must never fall.
     pub job: u64,
     /// Replaces the [fallback](crate::advanced::set_fallback), a small value that survives the loss
     /// of all segments.

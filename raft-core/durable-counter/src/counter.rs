@@ -147,7 +147,9 @@ impl Node {
                 next_tick_at += TICK;
                 ticks += 1;
             }
-            self.raft.tick(ticks);
+            if ticks > 0 {
+                self.raft.tick(ticks);
+            }
 
             while let Some(effect) = self.raft.next_effect() {
                 self.handle_effect(effect)?;

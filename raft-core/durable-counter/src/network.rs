@@ -37,6 +37,13 @@ impl Network {
 
         let dial = Dial::new(NetworkConfig::default(), Role::Peer, local.clone());
         let listener = Listener::bind(address, NetworkConfig::default(), local, AdmitAll).await?;
+        if listener.local_addr().ip().is_unspecified() {
+            return Err(format!(
+                "other nodes cannot connect to {address}; give this machine's address"
+            )
+            .into());
+        }
+
         let network = Network {
             dial,
             told_addresses: HashMap::new(),
@@ -93,9 +100,11 @@ impl Network {
     }
 
     fn address_of(&self, member: MemberId, membership: &Membership) -> Option<String> {
-        match membership.members().find(|(id, _)| *id == member) {
-            Some((_, context)) => Some(String::from_utf8_lossy(context).into_owned()),
-            None => self.told_addresses.get(&member).cloned(),
+        // The told address is newer than this node's membership.
+        if let Some(address) = self.told_addresses.get(&member) {
+            return Some(address.clone());
         }
+        let (_, context) = membership.members().find(|(id, _)| *id == member)?;
+        Some(String::from_utf8_lossy(context).into_owned())
     }
 }

@@ -56,6 +56,8 @@ fn with_published_names(publication: &Publication, mut text: String) -> String {
         }
     }
     text.replace(GIT_COMMENT, "")
+        .replace("raft-cli` in a clone.", "raft-cli`.")
+        .replace("# in a clone; ", "# ")
 }
 
 fn with_absolute_links(publication: &Publication, file: &str, text: &str) -> Result<String> {

@@ -40,7 +40,7 @@ pub struct Arguments {
     /// Start of each package's name: `acme` makes acme-raft-core
     #[arg(long, value_parser = parse_prefix)]
     prefix: String,
-    /// Web address of the repository, for the links in the documentation
+    /// Web address of the repository on GitHub, for the links in the documentation
     #[arg(long, value_parser = parse_url)]
     url: String,
     /// Accept uncommitted changes and untracked files, which become part of the packages
@@ -111,13 +111,25 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         local_registry::test(&publication)?;
     }
 
+    print_next_steps(&publication, &manifest)
+}
+
+fn print_next_steps(publication: &Publication, manifest: &str) -> Result<()> {
+    println!("These crates are ready. Check that nobody else has one of their names:");
+    for package in &publication.crates {
+        println!("  {}", publication.name_of(&package.name));
+    }
     println!(
-        "{} crates such as {} are ready. Their links lead to commit {:.8}, so push it first. To upload them, run\n  \
+        "Their links lead to commit {:.8}, so push it first. To upload them, run\n  \
          cargo publish --workspace {manifest}",
-        publication.crates.len(),
-        publication.name_of("raft-core"),
         publication.commit
     );
+
+    let tag = format!("v{}", publication.version);
+    let tags = git::output(&["tag", "--points-at", "HEAD"])?;
+    if !tags.lines().any(|other| other == tag) {
+        println!("warning: this commit lacks the tag {tag}, and an upload cannot be undone");
+    }
     Ok(())
 }
 
@@ -240,14 +252,14 @@ fn parse_url(text: &str) -> Result<String> {
         .split('/')
         .collect();
     let is_name = |part: &&str| {
-        !part.is_empty()
+        part.contains(|c: char| c.is_ascii_alphanumeric())
             && part
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_.~:".contains(c))
     };
     ensure!(
-        parts.len() >= 3 && parts.iter().all(is_name) && !parts.contains(&"tree"),
-        "expected the front page of the repository, without a password or a query, such as \
+        parts.len() == 3 && parts.iter().all(is_name),
+        "expected https://HOST/OWNER/REPOSITORY, without a password or a query, such as \
          https://github.com/acme/raft"
     );
     Ok(url.to_owned())
@@ -295,6 +307,8 @@ mod tests {
             "https://a.io/b/c?d",
             "https://a.io/b/c/tree/main",
             "https://a.io/b/c d",
+            "https://a.io/b/..",
+            "https://:/b/c",
         ] {
             assert!(parse_url(url).is_err(), "{url}");
         }
