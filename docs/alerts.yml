@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. docs/metrics.md describes the metrics.
+# Alert rules for Prometheus. docs/reference/metrics.md describes the metrics.
 #
 # The rules select the job `etcd-raft-kv`. Rules written for etcd select every job whose name
 # contains `etcd`, so they apply to this job too.

@@ -4,7 +4,7 @@
 //! The crate decides what to do, and your code around it, the *driver*, does the I/O. The crate has
 //! no threads, clocks, sockets or files, and its only randomness comes from a seed. It is `no_std`
 //! with `alloc`. It follows the Raft paper (Ongaro and Ousterhout, *In Search of an Understandable
-//! Consensus Algorithm*, extended version) and Ongaro's thesis. [An index][docs/paper.md]
+//! Consensus Algorithm*, extended version) and Ongaro's thesis. [An index][docs/internals/paper.md]
 //! leads from each rule of the paper to its function and its test.
 //!
 //! A cluster of one node applies a command like this:
@@ -189,8 +189,8 @@
 //!
 //! If these conditions do not hold, nodes can commit different entries at the same index. This is
 //! split brain, which the API calls a *fork*. A node with proof of a fork stops with
-//! [`Effect::Forked`]. [Rollbacks and split brain][docs/rollbacks.md] has the rules and their
-//! limits.
+//! [`Effect::Forked`]. [Rollbacks and split brain][docs/reference/rollbacks.md] has the rules and
+//! their limits.
 //!
 //! # Snapshots
 //!
@@ -300,14 +300,14 @@
 //!
 //! Some links on this page refer to these files in the repository:
 //!
-//! - `docs/paper.md`
-//! - `docs/rollbacks.md`
+//! - `docs/internals/paper.md`
+//! - `docs/reference/rollbacks.md`
 //! - `raft-core/README.md`
 //! - `raft-core/durable-counter/README.md`
 //! - `raft-core/multi-raft/README.md`
 //!
-//! [docs/paper.md]: #other-documents
-//! [docs/rollbacks.md]: #other-documents
+//! [docs/internals/paper.md]: #other-documents
+//! [docs/reference/rollbacks.md]: #other-documents
 //! [raft-core/README.md]: #other-documents
 //! [raft-core/durable-counter/README.md]: #other-documents
 //! [raft-core/multi-raft/README.md]: #other-documents

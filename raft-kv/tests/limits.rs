@@ -1,5 +1,6 @@
-//! One client of our protocol goes beyond a limit of `docs/limits.md`, while a bystander keeps
-//! working. Both use plain connections, because our client would hide a rejection by retrying.
+//! One client of our protocol goes beyond a limit of `docs/reference/limits.md`, while a bystander
+//! keeps working. Both use plain connections, because our client would hide a rejection by
+//! retrying.
 
 use std::time::Duration;
 

@@ -25,9 +25,9 @@ fn exported_metrics(text: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the name and type of each metric in docs/metrics.md.
+/// Returns the name and type of each metric in docs/reference/metrics.md.
 fn documented_metrics() -> BTreeMap<String, String> {
-    let text = std::fs::read_to_string(doc_path("metrics.md")).unwrap();
+    let text = std::fs::read_to_string(doc_path("reference/metrics.md")).unwrap();
     let mut kinds = BTreeMap::new();
     for line in text.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();

@@ -14,6 +14,9 @@
 //! interprets their replies. [`Client::lock`](crate::Client::lock), the lock and election services
 //! of the etcd API, and the simulator all use it.
 //!
+//! A lock command in the state machine would be no faster, because a release still needs a commit,
+//! and it would not exclude etcd's clients.
+//!
 //! # Semaphores
 //!
 //! A semaphore with the limit N has the keys `NAME/limit=N/LEASE`. All other keys under `NAME/`

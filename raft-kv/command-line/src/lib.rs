@@ -7,8 +7,3 @@ pub mod completions_and_man;
 pub mod duration;
 pub mod environment;
 pub mod quoting;
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

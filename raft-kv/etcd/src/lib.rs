@@ -88,11 +88,6 @@ pub use request_batches::{BatchExecutor, BufferedSocket, RequestBatches};
 pub use response_body::{Body, GRPC_PREFIX_BYTES, encode_grpc_message};
 pub use users_and_roles::permission_to_grant;
 
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
-
 /// The etcd release whose API this crate implements and reports to clients.
 const VERSION: &str = "3.7.0";
 /// The maximum total size of the large requests that one connection executes concurrently. The

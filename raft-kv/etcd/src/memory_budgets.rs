@@ -1,4 +1,9 @@
-//! Memory budgets for the clients of the etcd API. `docs/flow-control.md` has the design.
+//! Memory budgets for the clients of the etcd API. `docs/reference/limits.md` lists them.
+//!
+//! A request that finds no memory while it arrives is rejected. If it waited, its data would fill
+//! the flow-control window that the connection's other requests need. For a similar reason, a
+//! stream's messages are always read: the HTTP/2 library closes the whole connection when thousands
+//! of them are waiting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -5,10 +5,10 @@
 //!
 //! # Other documents
 //!
-//! [docs/databases.md] in the repository says what a node does with the database, and what
+//! [docs/guide/databases.md] in the repository says what a node does with the database, and what
 //! operators should know.
 //!
-//! [docs/databases.md]: #other-documents
+//! [docs/guide/databases.md]: #other-documents
 
 use std::fmt;
 use std::marker::PhantomData;

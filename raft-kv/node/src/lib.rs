@@ -132,10 +132,10 @@ struct Readme;
 // These definitions replace the links of GUIDE.md, which lead to files in the repository.
 /// [README.md]: crate
 /// [README.md#replicate-a-database]: crate
-/// [docs/addresses.md]: #other-documents
-/// [docs/databases.md#async-engines]: #other-documents
-/// [docs/databases.md#import-and-disaster-recovery-after-quorum-loss]: #other-documents
-/// [docs/guarantees.md#durability-and-data-corruption]: #other-documents
+/// [docs/reference/addresses.md]: #other-documents
+/// [docs/guide/databases.md#async-engines]: #other-documents
+/// [docs/guide/databases.md#import-and-disaster-recovery-after-quorum-loss]: #other-documents
+/// [docs/reference/guarantees.md#durability-and-data-corruption]: #other-documents
 /// [docs/operations/backups.md#restore-a-backup]: #other-documents
 /// [docs/operations/members.md]: #other-documents
 /// [docs/operations/monitoring.md]: #other-documents
@@ -155,9 +155,9 @@ struct Readme;
 ///
 /// Some links on this page refer to these files in the repository:
 ///
-/// - `docs/addresses.md`
-/// - `docs/databases.md`
-/// - `docs/guarantees.md`
+/// - `docs/reference/addresses.md`
+/// - `docs/guide/databases.md`
+/// - `docs/reference/guarantees.md`
 /// - `docs/operations/backups.md`
 /// - `docs/operations/members.md`
 /// - `docs/operations/monitoring.md`

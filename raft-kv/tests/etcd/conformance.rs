@@ -1,6 +1,6 @@
 //! Sends the requests in `conformance.txt`, and compares the responses with those of etcd 3.5.1,
-//! from which the file was recorded. Only what `docs/etcd.md` lists differs, and the watch from a
-//! negative revision, whose response is that of etcd 3.7.
+//! from which the file was recorded. Only what `docs/guide/etcd.md` lists differs, and the watch
+//! from a negative revision, whose response is that of etcd 3.7.
 //!
 //! A line without indentation names a case. A line with two spaces is a request, and one with four
 //! spaces is its response, if it matters. All of them use short forms:

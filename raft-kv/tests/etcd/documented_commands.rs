@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/etcd.md`.
+//! Runs the commands of `docs/guide/etcd.md`.
 
 use std::process::Stdio;
 
@@ -7,7 +7,7 @@ use xtask_process::hermetic_command;
 
 use super::compatibility_edge_cases::single_node;
 
-const DOCUMENT: &str = include_str!("../../../docs/etcd.md");
+const DOCUMENT: &str = include_str!("../../../docs/guide/etcd.md");
 
 /// The code in the first block of this kind after a heading.
 fn block(heading: &str, kind: &str) -> &'static str {

@@ -1,4 +1,5 @@
-//! Goes beyond the limits of the etcd API in `docs/limits.md`, while a bystander keeps working.
+//! Goes beyond the limits of the etcd API in `docs/reference/limits.md`, while a bystander keeps
+//! working.
 
 use bytes::Bytes;
 use http_body_util::channel::Channel;

@@ -1,5 +1,5 @@
-//! Load from many etcd clients, on real processes with default settings. `docs/flow-control.md` has
-//! the rules that these tests check.
+//! Load from many etcd clients, on real processes with default settings. `docs/reference/limits.md`
+//! has the rules that these tests check.
 
 use std::cell::Cell;
 use std::time::Duration;

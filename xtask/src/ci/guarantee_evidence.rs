@@ -1,7 +1,8 @@
 //! Checks the tables that lead from a promise to its evidence.
 //!
-//! Each guarantee of the README has a row in `docs/testing.md`, and each row cites something. The
-//! tests, mutants and invariants that are cited there and in `docs/limits.md` exist.
+//! Each guarantee of the README has a row in `docs/internals/testing.md`, and each row cites
+//! something. The tests, mutants and invariants that are cited there and in
+//! `docs/reference/limits.md` exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,8 +11,8 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 const README: &str = "README.md";
-const TESTING: &str = "docs/testing.md";
-const LIMITS: &str = "docs/limits.md";
+const TESTING: &str = "docs/internals/testing.md";
+const LIMITS: &str = "docs/reference/limits.md";
 
 /// The folder with the invariants of the simulator.
 const SIMULATOR: &str = "raft-kv/sim/src/";
@@ -203,9 +204,9 @@ mod tests {
         assert_eq!(
             unsupported_guarantees(guarantees, table),
             [
-                "docs/testing.md: add a row for **New.**",
-                "docs/testing.md: README.md does not say **Old.**",
-                "docs/testing.md: cite a check for: `x`",
+                "docs/internals/testing.md: add a row for **New.**",
+                "docs/internals/testing.md: README.md does not say **Old.**",
+                "docs/internals/testing.md: cite a check for: `x`",
             ]
         );
     }

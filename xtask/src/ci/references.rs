@@ -6,10 +6,7 @@ use std::fs;
 use std::path::Path;
 
 /// The document that lists faults of other systems.
-pub(super) const KNOWN_FAULTS: &str = "docs/faults.md";
-
-/// The document that quotes source code.
-pub(super) const TOUR: &str = "docs/tour.md";
+pub(super) const KNOWN_FAULTS: &str = "docs/internals/faults.md";
 
 /// The start of a path in this repository.
 const DIRECTORIES: [&str; 7] = [
@@ -22,20 +19,39 @@ const DIRECTORIES: [&str; 7] = [
     "docs/",
 ];
 
-/// The quotes in the tour that are not in their files any more, one line each. A quote begins with
-/// a comment that names the file, and `// …` marks a gap. White space does not count.
-pub(super) fn outdated_quotes(tour: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
+/// Whether a document is a chapter of the book, whose name begins with its number.
+pub(super) fn is_chapter(name: &str) -> bool {
+    let file = name.strip_prefix("docs/internals/").unwrap_or_default();
+    file.starts_with(|c: char| c.is_ascii_digit()) && file.ends_with(".md")
+}
+
+/// The excerpts in a chapter that are not in their files any more, one line each.
+///
+/// An excerpt begins with a comment that names its file, and a comment with `…` marks a gap. White
+/// space does not count. Every block of Rust must be an excerpt.
+pub(super) fn outdated_excerpts(
+    chapter: &str,
+    read: impl Fn(&str) -> Option<String>,
+) -> Vec<String> {
     let dense = |text: &str| text.split_whitespace().collect::<String>();
     let mut wrong = Vec::new();
-    for block in tour.split("```").skip(1).step_by(2) {
-        let block = block.trim_start_matches("rust\n// ");
-        let (file, quote) = block.split_once('\n').unwrap_or_default();
-        let code = dense(&read(file).unwrap_or_default());
-        let mut rest = code.as_str();
-        for part in quote.split("// …") {
+
+    for block in chapter.split("```").skip(1).step_by(2) {
+        let (language, block) = block.split_once('\n').unwrap_or_default();
+        let (first_line, excerpt) = block.split_once('\n').unwrap_or_default();
+        let comment = if language == "rust" { "// " } else { "# " };
+        let file = first_line.trim_start_matches(comment);
+        let names_file = DIRECTORIES.iter().any(|folder| file.starts_with(folder));
+        if language != "rust" && !names_file {
+            continue;
+        }
+
+        let source = dense(&read(file).unwrap_or_default());
+        let mut rest = source.as_str();
+        for part in excerpt.split(&format!("{comment}…")) {
             match rest.split_once(&dense(part)) {
                 Some((_, after)) => rest = after,
-                None => wrong.push(format!("{TOUR}: {file} does not contain: {}", part.trim())),
+                None => wrong.push(format!("{file} does not contain: {}", part.trim())),
             }
         }
     }
@@ -109,14 +125,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tour_quote_must_match_its_source_file_in_order() {
+    fn an_excerpt_must_match_its_source_file_in_order() {
         let read = |file: &str| (file == "a.rs").then(|| "one(\n);\ntwo();\nthree();".to_owned());
         let faults =
-            |quote| outdated_quotes(&format!("A\n```rust\n// {quote}\n```\nB"), read).len();
+            |quote| outdated_excerpts(&format!("A\n```rust\n// {quote}\n```\nB"), read).len();
         assert_eq!(faults("a.rs\none();\n// …\nthree();"), 0);
         assert_eq!(faults("a.rs\none();\nthree();"), 1);
         assert_eq!(faults("a.rs\nthree();\n// …\none();"), 1);
         assert_eq!(faults("b.rs\none();"), 1);
+    }
+
+    #[test]
+    fn a_block_in_another_language_is_an_excerpt_if_it_names_a_file() {
+        let read = |_: &str| Some("one\ntwo\nthree".to_owned());
+        let faults = |block| outdated_excerpts(&format!("```text\n{block}\n```"), read).len();
+        assert_eq!(faults("# xtask/a.txt\none\n# …\nthree"), 0);
+        assert_eq!(faults("# xtask/a.txt\nfour"), 1);
+        assert_eq!(faults("# Type this.\nfour"), 0);
     }
 
     #[test]
@@ -154,8 +179,8 @@ mod tests {
         let named = BTreeSet::from([text("#P1"), text("#P3")]);
         let wrong = untested_faults(&text("| #P1 | #P14 |"), &named);
         let expected = [
-            text("docs/faults.md: no test names #P14"),
-            text("docs/faults.md: does not list #P3, which a test names"),
+            text("docs/internals/faults.md: no test names #P14"),
+            text("docs/internals/faults.md: does not list #P3, which a test names"),
         ];
         assert_eq!(wrong, expected);
     }

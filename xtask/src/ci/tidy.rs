@@ -18,9 +18,22 @@ const DOCUMENTS: [&str; 7] = [
     "ARCHITECTURE.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
-    "docs/style.md",
+    "docs/internals/style.md",
     "LICENSE-APACHE",
     "LICENSE-MIT",
+];
+
+/// The folders of the crates that need a README. An internal crate has only its header.
+const PUBLIC_CRATES: [&str; 9] = [
+    "raft-core",
+    "raft-log",
+    "raft-log/sim",
+    "raft-net-tcp",
+    "raft-kv",
+    "raft-kv/client",
+    "raft-kv/node",
+    "raft-kv/sim",
+    "raft-cli",
 ];
 
 /// Longer files are reported, but are no failure.
@@ -79,16 +92,14 @@ pub(super) fn check() -> Result<()> {
     let root = cargo::workspace_root();
     let mut wrong = Vec::new();
 
-    let packages = package_folders(&root)?;
-    let is_tool = |folder: &&String| folder.starts_with("xtask") || *folder == "raft-core/search";
-    let crates = packages.iter().filter(|folder| !is_tool(folder));
-    let readmes = crates.map(|folder| format!("{folder}/README.md"));
-    for document in readmes.chain(DOCUMENTS.map(String::from)) {
+    let readmes = PUBLIC_CRATES.map(|folder| format!("{folder}/README.md"));
+    for document in readmes.into_iter().chain(DOCUMENTS.map(String::from)) {
         if !fs::metadata(root.join(&document)).is_ok_and(|file| file.len() > 200) {
             wrong.push(format!("{document}: missing, or all but empty"));
         }
     }
 
+    let packages = package_folders(&root)?;
     let packages: Vec<&str> = packages.iter().map(String::as_str).collect();
     wrong.extend(super::test_files::uncompiled_test_files(&root, &packages)?);
     wrong.extend(crate::mutants::mismatches(&root)?);
@@ -106,9 +117,10 @@ pub(super) fn check() -> Result<()> {
             .display()
             .to_string();
         wrong.extend(references::dangling_references(&root, &name, &text));
-        if name == references::TOUR {
+        if references::is_chapter(&name) {
             let read = |file: &str| fs::read_to_string(root.join(file)).ok();
-            wrong.extend(references::outdated_quotes(&text, read));
+            let outdated = references::outdated_excerpts(&text, read);
+            wrong.extend(outdated.iter().map(|error| format!("{name}: {error}")));
         }
         if name.ends_with(".md") {
             wrong.extend(links::broken_links(&root, &name, &text));

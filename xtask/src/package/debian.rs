@@ -12,7 +12,16 @@ use super::{Release, architecture, output};
 use crate::cargo::workspace_root;
 
 /// The folders with documents. They keep their paths, because links and hints name those.
-const DOCUMENTS: [&str; 3] = ["docs", "docs/images", "docs/operations"];
+const DOCUMENTS: [&str; 8] = [
+    "docs",
+    "docs/guide",
+    "docs/guide/images",
+    "docs/internals",
+    "docs/internals/images",
+    "docs/operations",
+    "docs/reference",
+    "docs/reference/images",
+];
 
 /// The pages for operators that are outside of those folders.
 const PAGES: [&str; 5] = [

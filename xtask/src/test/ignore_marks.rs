@@ -1,4 +1,5 @@
-//! The reason in `#[ignore = "…"]`, which says when a test runs. `docs/testing.md` lists the marks.
+//! The reason in `#[ignore = "…"]`, which says when a test runs. `docs/internals/testing.md` lists
+//! the marks.
 
 use anyhow::{Result, bail};
 
@@ -36,7 +37,9 @@ impl Mark {
             } else if let Some(list) = clause.strip_prefix("needs ") {
                 needs = Some(list.to_owned());
             } else if !["slow", "use cargo xtask test"].contains(&clause) {
-                bail!("`{clause}` is no reason to ignore a test; docs/testing.md lists the marks");
+                bail!(
+                    "`{clause}` is no reason to ignore a test; docs/internals/testing.md lists the marks"
+                );
             }
         }
         Ok(Mark { tier, needs })

@@ -1,5 +1,5 @@
 //! A real kube-apiserver keeps its objects in three nodes, with TLS and permissions as in
-//! `docs/kubernetes.md`. The leader and then a follower are killed while a client writes.
+//! `docs/guide/kubernetes.md`. The leader and then a follower are killed while a client writes.
 //!
 //! No kubelet, scheduler or controller runs, because they never talk to the store.
 

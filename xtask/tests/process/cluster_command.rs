@@ -11,7 +11,7 @@ use std::thread;
 
 use serde_json::json;
 use tempfile::TempDir;
-use xtask::cargo::Binaries;
+use xtask::cargo::{Binaries, workspace_root};
 use xtask::local::free_ports;
 use xtask_process::{Process, Signal, hermetic_command, toolchain_command};
 
@@ -321,6 +321,32 @@ kill 7
     ] {
         assert!(errors.contains(event), "{errors}");
     }
+}
+
+#[test]
+fn the_exercises_of_the_book_work() {
+    let mut exercises = 0;
+    for page in fs::read_dir(workspace_root().join("docs/internals")).unwrap() {
+        // The folder of the images has no text.
+        let text = fs::read_to_string(page.unwrap().path()).unwrap_or_default();
+        let blocks = text
+            .split("```")
+            .filter_map(|block| block.strip_prefix("text\n"));
+
+        for commands in blocks.filter(|block| block.starts_with("# Type this into the demo")) {
+            let folder = tempfile::tempdir().unwrap();
+            let script = folder.path().join("script");
+            fs::write(&script, commands).unwrap();
+
+            let arguments = ["--script", script.to_str().unwrap()];
+            let mut cluster = ClusterCommand::start(&folder, base_port(), &arguments);
+            let status = cluster.wait();
+            let errors: Vec<String> = cluster.errors.iter().collect();
+            assert_eq!(status.code(), Some(0), "{commands}{errors:#?}");
+            exercises += 1;
+        }
+    }
+    assert_eq!(exercises, 6);
 }
 
 /// Starts a cluster with the binaries of the tests, which have all features. A script takes the

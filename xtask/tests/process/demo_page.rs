@@ -216,7 +216,7 @@ fn the_page_shows_the_writes_of_other_clients() {
 
 /// Saves a picture for the README.
 fn save_picture(browser: &Browser, theme: &str) {
-    let path = workspace_root().join(format!("docs/images/demo-{theme}.png"));
+    let path = workspace_root().join(format!("docs/guide/images/demo-{theme}.png"));
     let mut decoder = hermetic_command("base64")
         .arg("--decode")
         .stdin(Stdio::piped())

@@ -1,4 +1,5 @@
-//! Runs the commands in `docs/operations` and `docs/users.md`: every block marked `sh`, in order.
+//! Runs the commands in `docs/operations` and `docs/operations/users.md`: every block marked `sh`,
+//! in order.
 //!
 //! Each page gets its own shell and directory, with the built binaries in PATH. The first error
 //! ends the shell.
@@ -49,20 +50,21 @@ fn the_commands_in_the_operations_guide_work() {
     let _ports = lock_default_ports();
     let docs = workspace_root().join("docs");
     let index = docs.join("operations/README.md");
+    let users = docs.join("operations/users.md");
 
-    // Each page begins with the cluster that the index starts.
+    // Each page begins with the cluster that the index starts. The page on users starts its own.
     let mut output = String::new();
     for page in fs::read_dir(docs.join("operations")).unwrap() {
         let page = page.unwrap().path();
         let commands = script(&page);
-        if page != index && !commands.is_empty() {
+        if page != index && page != users && !commands.is_empty() {
             println!("{}", page.display());
             output += &run(&(script(&index) + &commands));
         }
     }
     assert!(output.contains("\nred\n"), "{output}");
 
-    let output = run(&script(&docs.join("users.md")));
+    let output = run(&script(&users));
     assert!(output.contains("\nred\n"), "{output}");
 }
 

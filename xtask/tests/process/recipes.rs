@@ -1,5 +1,5 @@
-//! Runs the commands of `docs/recipes.md`, with scripts in place of the reader's own programs.
-//! Each recipe runs on a good day, and with the failure that it exists for.
+//! Runs the commands of `docs/guide/recipes.md`, with scripts in place of the reader's own
+//! programs. Each recipe runs on a good day, and with the failure that it exists for.
 
 use std::fs;
 use std::process::Stdio;
@@ -29,7 +29,7 @@ const GIT: &str = "Configuration from Git";
 const FENCING: &str = "Fencing tokens";
 
 fn page() -> String {
-    fs::read_to_string(workspace_root().join("docs/recipes.md")).unwrap()
+    fs::read_to_string(workspace_root().join("docs/guide/recipes.md")).unwrap()
 }
 
 /// Returns the content of each block of a language.

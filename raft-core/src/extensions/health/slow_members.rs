@@ -4,6 +4,7 @@
 //! through the leader, so a slow leader transfers its leadership. The paper has no such rule.
 //!
 //! Each node measures its own [`Delays`], and followers report them in their heartbeat responses.
+//! Queue lengths would be no measure, because clients could trigger a transfer by their load.
 //! Three rules keep leadership from moving without need:
 //!
 //! - Members are compared with each other. If all are equally slow, none counts as slow.

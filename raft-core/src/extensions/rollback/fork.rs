@@ -196,6 +196,9 @@ impl Raft {
 
         match self.log.term_at(entry.index) {
             Some(term) => term != entry.term,
+            // The entry is compacted. No entry up to the base has a later term than the base. If
+            // the base is from the leader's term, that leader wrote it, so the logs match up to
+            // there.
             None => entry.term > self.log.base().term,
         }
     }

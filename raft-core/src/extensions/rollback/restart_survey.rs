@@ -12,6 +12,10 @@
 //! [`Config::survey_timeout_ticks`](crate::Config::survey_timeout_ticks). The idea is that of the
 //! recovery protocol in Liskov and Cowling, *Viewstamped Replication Revisited*, §4.3.
 //!
+//! The node asks twice, because the voters do not respond simultaneously. A leader can commit an
+//! entry on voters that have already responded, and lose its own unsynced copy in a crash before it
+//! responds. Only the second round finds that entry.
+//!
 //! A voter that has long been dead would delay each restart by that timeout. So the driver may
 //! [report](crate::repair::report_silences) how long the responding voters have missed it already.
 //!

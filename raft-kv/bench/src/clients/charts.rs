@@ -1,5 +1,5 @@
-//! Chooses the medians for the charts of `docs/performance.md`. There is no chart of the loads
-//! unless the table has all of them.
+//! Chooses the medians for the charts of `docs/reference/performance.md`. There is no chart of the
+//! loads unless the table has all of them.
 
 use super::generators::{P99, RATE, SERVER_CPU_TIME};
 use super::locks::{Contention, DISTANT, NEAR, ROUND_TRIPS};

@@ -47,8 +47,3 @@ pub use status_info::{ClusterInfo, MemberInfo, MemberKind, NodeInfo, member_info
 pub use status_table::{Column, MemberRow, member_cell, member_row};
 
 raft_node_protocol::debug_like_display!(ConnectError);
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -46,8 +46,3 @@ pub use database_host::DatabaseHost;
 pub use files::{DATABASE_DIR, DatabaseFiles, DatabaseWorker};
 pub use image::Image;
 pub use read_access::ReadAccess;
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

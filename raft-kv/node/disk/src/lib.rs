@@ -69,8 +69,3 @@ pub use scrub::{
 };
 pub use watched_files::{PendingSyscall, SyscallWaits, ThreadRole, WatchedFile, WatchedFiles};
 pub use worker::{Worker, log_job_result};
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -1,5 +1,5 @@
 //! The file `resolved-names`: the last DNS answers for the members' host names.
-//! `docs/addresses.md` explains its use. A node also works without it.
+//! `docs/reference/addresses.md` explains its use. A node also works without it.
 //!
 //! Release 0.3.0 keeps these answers in the file `addresses`, together with its last member list.
 //! That file must stay as it is: after a downgrade, 0.3.0 would take each entry of `cluster` that

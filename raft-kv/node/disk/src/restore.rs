@@ -1,4 +1,7 @@
 //! Creates the data directories of a new cluster from a backup.
+//!
+//! Each node gets a new incarnation. If it were computed from the backup, a node that is restored
+//! twice would keep its identity, and could vote twice.
 
 use std::path::Path;
 

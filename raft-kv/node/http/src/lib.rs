@@ -51,10 +51,6 @@ pub use hyper::StatusCode;
 pub use routes::{HttpResponse, Site, UNKNOWN_HOST_MESSAGE, is_health_check_path, text_response};
 pub use web_ui_tabs::{Tab, TabContent, Tabs, Visitor};
 
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
-
 /// The limit on open HTTP connections. Further connections get status 503.
 const CONNECTIONS_MAX: usize = 64;
 /// The lower bound of the limit on evictable connections, which is otherwise an eighth of the limit

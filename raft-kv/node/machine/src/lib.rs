@@ -31,8 +31,3 @@ pub use sessions::{
 pub use snapshot_verification::{read_while_writing, restore_exact, with_read_back};
 pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};
 pub use state_machine::{ApplyError, StateMachine, StateSnapshot};
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -55,8 +55,3 @@ pub use status::{
     ReadAvailability, StoreCounts, days_until, expires_in, state_percent,
 };
 pub use text_format::{bytes_text, counted, escape, escape_json, host_of, shell_quote, unescape};
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

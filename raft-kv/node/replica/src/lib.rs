@@ -1,6 +1,15 @@
 //! The logic of a node and the encoding of peer messages, without I/O.
 //!
 //! This crate is internal. Applications use `raft-node` or `raft-kv`.
+//!
+//! The caller gives a [`Replica`] the time and events, such as a message from a peer, and gets
+//! actions back, such as sending a message or writing to the log. The node loop and the simulator
+//! are the two callers.
+//!
+//! - `replica` passes each event to the `components`, which have the state and the rules.
+//! - `backend` is the interface to the replicated state.
+//! - `fetch` moves snapshots and other data between nodes.
+//! - `wire` encodes the messages between nodes.
 
 #![allow(missing_docs)]
 
@@ -55,7 +64,3 @@ pub use replica::start::{
     SURVEY_ELECTION_TIMEOUTS, StartParams,
 };
 pub use wire::PeerMessage;
-
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -137,7 +137,7 @@
 //!
 //! The address is the advertised one, or else the one on which the node listens. If its host is
 //! `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Only releases up
-//! to 0.2.0 dial this address. `docs/addresses.md` explains the process id.
+//! to 0.2.0 dial this address. `docs/reference/addresses.md` explains the process id.
 //!
 //! A restored cluster retires its predecessor in the handshake too. It connects as a client, with
 //! the id of the old cluster and the blob `retire`. It rejects old nodes with application code 6.

@@ -88,8 +88,3 @@ pub(crate) fn random_u64() -> u64 {
 }
 
 raft_node_protocol::debug_like_display!(StartError);
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -12,7 +12,7 @@ use super::example::{self, COUNTS, FILE};
 use super::faulty_database::ApplyFault;
 use crate::helpers::{SHORT_TIMEOUT, with_timeout};
 
-/// Imports the database in `dir`, in the way that `docs/databases.md` describes.
+/// Imports the database in `dir`, in the way that `docs/guide/databases.md` describes.
 fn import(config: &NodeConfig, dir: &Path) -> Summary {
     let copy = tempfile::tempdir().unwrap();
     fs::copy(dir.join(FILE), copy.path().join(FILE)).unwrap();

@@ -1,6 +1,6 @@
 //! The invariants, checked during and after each run.
 //!
-//! They are checked against the contents of the disks, not against what the nodes claim. A
+//! The checks compare what the nodes claim with the contents of their disks. A
 //! violation is reported with its number:
 //!
 //! | number | invariant |
@@ -35,7 +35,7 @@
 //! | I29 | A fetched database is durable once it is installed. It has all entries that the node has applied, unless a fault has corrupted the disk |
 //! | I30 | No member reports a replica divergence, unless the simulator falsifies its hashes |
 //! | I31 | Only a member that was corrupted or rolled back is reported to have lost acknowledged entries |
-//! | I32 | No node reports a fork, because the faults stay within the limits of `docs/rollbacks.md` |
+//! | I32 | No node reports a fork, because the faults stay within the limits of `docs/reference/rollbacks.md` |
 //! | I33 | A survey gives up only after its timeout, which counts the time that another node has missed the voter |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version is upgraded |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |

@@ -93,7 +93,7 @@ const ADVICE: &[(&str, &str)] = &[
         "logger log-format log-output log-outputs enable-log-rotation log-rotation-config-json",
     ),
     (
-        "there is none, because this limit is fixed; see docs/limits.md",
+        "there is none, because this limit is fixed; see docs/reference/limits.md",
         "max-request-bytes max-txn-ops max-concurrent-streams max-learners",
     ),
     (

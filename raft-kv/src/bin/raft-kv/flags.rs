@@ -66,7 +66,7 @@ pub(crate) enum CliCommand {
     /// incomplete, which this command may be able to repair.
     ///
     /// This command recovers only the key-value store. For an application with a database, see
-    /// "Import and disaster recovery after quorum loss" in docs/databases.md.
+    /// "Import and disaster recovery after quorum loss" in docs/guide/databases.md.
     ///
     /// Exit status: 0 a backup was written, even if it is incomplete; 2 wrong usage or only empty
     /// directories; 3 nothing can be saved, or a directory is in use or was written by another

@@ -32,8 +32,8 @@ use flags::{Cli, CliCommand, LogCommand};
 use settings::Settings;
 use system::StopSignals;
 
-// Uses mimalloc, which is faster than glibc's allocator when many clients put keys. See
-// docs/decisions.md.
+// Uses mimalloc, which is faster than glibc's allocator when many clients put keys. Version 3,
+// jemalloc and transparent huge pages were no faster, and needed more memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -65,8 +65,3 @@ pub type Revision = u64;
 /// The id of a lease: a random number, unless a client of the etcd API has chosen it. 0 means no
 /// lease.
 pub type LeaseId = u64;
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

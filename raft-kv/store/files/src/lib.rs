@@ -11,6 +11,9 @@
 //!
 //! [`StoreBackend`] connects them to a node. It decides without I/O, and a [`StoreWorker`] runs its
 //! jobs.
+//!
+//! The store uses no storage engine. fjall, lsm-tree and redb each took more CPU time than a whole
+//! command takes here, and none of them counts the keys of a range without visiting them.
 
 #![allow(missing_docs)]
 
@@ -33,8 +36,3 @@ pub use verify::verify;
 pub use worker::{
     ItemsStored, StoreJob, StoreObjectToRead, StoreResult, StoreWorker, take_snapshot,
 };
-
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -37,7 +37,3 @@ pub use admission::{KvRules, WatchRequest};
 pub use config::{StoreConfig, StoreConfigError};
 pub use service::KvService;
 pub use watch_streams::ConnectionWatches;
-
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

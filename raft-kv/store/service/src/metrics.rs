@@ -1,7 +1,7 @@
 //! The metrics of the store. The metrics that every node has are in `raft-node-http`.
 //!
 //! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test --lib documented`
-//! writes the second table in `docs/metrics.md`.
+//! writes the second table in `docs/reference/metrics.md`.
 
 use raft_kv_files::{HoldsStore, StoreBackend};
 use raft_node_runtime::monitoring::{Gauge, StateSize};
@@ -128,7 +128,10 @@ mod tests {
             writeln!(rows, "| `{}` | gauge | {in_etcd} | {help} |", names[0]).unwrap();
         }
 
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/metrics.md");
+        let file = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../docs/reference/metrics.md"
+        );
         let text = fs::read_to_string(file).unwrap();
         let (before, rest) = text.rsplit_once("| --- |\n").unwrap();
         let after = rest.split_once("\n\n").map_or("", |(_, after)| after);

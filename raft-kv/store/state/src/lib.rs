@@ -79,11 +79,6 @@ pub use snapshot::{
 };
 pub use state_machine::{StoreSessions, decode_reply, with_sessions};
 
-/// Compiles the example of the README.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
-
 /// The revision of an empty store. The first change gets the next one, so 0 can mean "no revision".
 const FIRST_REVISION: Revision = 1;
 

@@ -13,7 +13,7 @@ pub(super) const RENEW_HINT: &str = "renew the file with `cargo xtask bench coun
 
 const NAMES: [&str; 3] = ["instructions", "allocations", "system calls"];
 const HEADER: &str = "\
-# What one operation costs on three nodes together. See docs/performance.md.
+# What one operation costs on three nodes together. See docs/reference/performance.md.
 # Written by `cargo xtask bench counts --write`.";
 
 /// The counts of one operation, in the order of [`NAMES`].

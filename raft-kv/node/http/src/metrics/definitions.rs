@@ -4,7 +4,7 @@
 //! ids and fixed words, never data or addresses.
 //!
 //! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test --lib documented`
-//! writes the first table in `docs/metrics.md`.
+//! writes the first table in `docs/reference/metrics.md`.
 
 use std::time::Duration;
 

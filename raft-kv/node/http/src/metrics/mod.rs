@@ -237,7 +237,8 @@ mod tests {
         );
     }
 
-    /// Renders the table of `docs/metrics.md`. The labels are those of a leader with a follower.
+    /// Renders the table of `docs/reference/metrics.md`. The labels are those of a leader with a
+    /// follower.
     fn documentation_table() -> String {
         let inputs = largest_inputs(1);
         let mut table =
@@ -269,7 +270,10 @@ mod tests {
 
     #[test]
     fn all_metrics_are_documented() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/metrics.md");
+        let file = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../docs/reference/metrics.md"
+        );
         let text = fs::read_to_string(file).unwrap();
         let (before, rest) = text.split_once("| name |").unwrap();
         let after = rest.split_once("\n\n").map_or("", |(_, after)| after);

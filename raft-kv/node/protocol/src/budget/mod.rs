@@ -3,7 +3,8 @@
 //!
 //! Each connection has an [`Account`] in a budget, and a [`Permit`] for the memory that it holds. A
 //! connection may hold no more memory than it leaves free, so the first gets at most half of the
-//! budget, and the next at most half of the rest. `docs/flow-control.md` lists a node's budgets.
+//! budget, and the next at most half of the rest. `docs/reference/limits.md` lists a node's
+//! budgets.
 //!
 //! ```
 //! use raft_node_protocol::budget::{Account, Budgets};

@@ -25,6 +25,27 @@
 //! The replica may abort a transfer at any step, without calling the backend. A transfer has ended
 //! when [`Context::incoming_snapshot`] no longer has its [id](IncomingSnapshot::transfer_id).
 //! Results of its jobs may still arrive.
+//!
+//! # A new backend
+//!
+//! The crate `raft-node-database` is a complete example. A backend needs:
+//!
+//! - [`Backend`] and `SessionBackend`, which run in the node loop. A `SessionTable` holds the
+//!   client sessions, and is the first part of each snapshot and backup.
+//! - `BackendFiles` and `BackendWorker` of the crate `raft-node-disk`, which run on threads. Add a
+//!   variant of `StateKind` for its data directories, and of `FileKind` for its files.
+//! - `BackupContent`, to verify and restore its backups.
+//! - A call of `AnyService::with_backend` and `Handle::start` of the crate `raft-node-runtime`.
+//!   Implement `Admit`, `Service` and `Protocol` only if remote clients have their own reads,
+//!   streams or users.
+//!
+//! The node calls the methods for snapshots in this order:
+//!
+//! ```text
+//! take a snapshot:        take_snapshot ─► the worker's write_snapshot
+//! catch up:               the file arrives ─► fetch_state ─► empty_state ─► load ─► install
+//! start from a snapshot:  open ─► empty_state ─► load ─► install ─► attach
+//! ```
 
 mod context;
 mod incoming_snapshot;

@@ -22,7 +22,7 @@
 //!
 //! The pause and the cooldown after a replacement are a [`ReplacementCountdown`] in the membership.
 //! The leader records what is left of them after each *T*. So a new leader never shortens them, and
-//! extends them by at most *T*.
+//! extends them by at most *T*. A deadline could expire far too early on a node with a wrong clock.
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};

@@ -1,5 +1,5 @@
 //! Client quotas: limits on the memory and the concurrent requests of each connection and user.
-//! `docs/flow-control.md` has the design.
+//! `docs/reference/limits.md` lists the limits.
 //!
 //! A request holds memory from the budget `requests` until its response is sent. While that budget
 //! is exhausted, the connection is not read. A large reply takes memory from the budget `replies`

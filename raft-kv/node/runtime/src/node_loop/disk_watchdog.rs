@@ -1,7 +1,14 @@
 //! The disk watchdog. It tells `raft-core` how long a hanging file system call has blocked
 //! requests, and `raft-core` decides whether a leader steps down.
 //!
-//! `docs/operations/troubleshooting.md` lists all waits.
+//! | a stall in | makes the leader step down |
+//! | --- | --- |
+//! | writing the log, or preparing a segment | if it completes no write of entries |
+//! | reading the log, evicted values, old revisions, or data for another node | always |
+//! | recording that authentication is enabled | always |
+//! | writing a snapshot, or removing data files | if commands wait for the snapshot |
+//! | writing history files | if 32 MiB of changes wait, or it lacks old revisions |
+//! | storing a received snapshot or the file `members`; scrubbing | never: no request waits |
 
 use raft_node_disk::{PendingSyscall, ThreadRole};
 use raft_node_protocol::{Problem, ProblemKind};

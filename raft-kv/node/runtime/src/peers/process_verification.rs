@@ -2,7 +2,20 @@
 //! at the member's address.
 //!
 //! A copy of a data directory has the identity and the certificate of its original, so no message
-//! can tell the two apart. See `docs/addresses.md`.
+//! can tell the two apart. See `docs/reference/addresses.md`.
+//!
+//! Each process sends a random id in its handshakes. It is *verified* when it has answered this
+//! node's own connection to the member's address. Comparing source IP addresses would be simpler,
+//! but fails behind NAT and proxies, and for several processes on one host.
+//!
+//! | a process connects, and | this node |
+//! | --- | --- |
+//! | it is the last one that answered at the address | accepts its messages |
+//! | another one is verified, and is connected | rejects the connection |
+//! | neither holds | holds its messages back until it is verified |
+//!
+//! The last row is how every restart begins. Neither node can delay its handshake until it has
+//! verified the other, because the other needs that handshake for the same purpose.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -3,6 +3,26 @@
 //!
 //! An idle node has only the thread that writes its log. The others start when they have work, or
 //! all nodes of the process share them.
+//!
+//! Slow reads run in tokio's blocking pool. These are the most important other threads of a node:
+//!
+//! | thread | task |
+//! | --- | --- |
+//! | `raft-log-write` | writes and syncs the log |
+//! | `raft-log-prepare` | prepares the log's next segment file before it is needed |
+//! | `file-check` | scrubs all files: once a day, after corruption, and on request |
+//! | `name-check` | checks that the data directory and its files are still there |
+//! | `log-reader` | reads entries that are no longer in memory |
+//! | `snapshot-take`, `snapshot-receive` | write snapshots; store and install fetched ones |
+//! | `read-back` | restores a snapshot while it is written, to check it |
+//! | `block-read` | reads the blocks that members ask for |
+//! | `state-write` | writes, receives and removes history files; or applies batches to a database |
+//! | `state-read` | loads evicted values for a command; or hashes a state or an image |
+//! | `backup` | encodes a backup, and checks that it can be restored; at most two run at a time |
+//! | `processor-wait` | measures whether the process gets too little CPU time |
+//! | `name-lookup` | resolves one host name |
+//! | `handshakes` | accepts and opens connections, with TLS, and answers health checks |
+//! | `http` | answers other HTTP requests; with the etcd API, one per two cores, at most four |
 
 pub(crate) mod cached_value;
 pub(crate) mod cpu_wait;

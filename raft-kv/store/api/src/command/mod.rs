@@ -41,6 +41,7 @@ pub use transaction::{
 };
 
 /// The operation that a command in the Raft log applies to the store.
+// The log holds encoded operations, so the order of the variants must not change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// Set a key, if all conditions hold.

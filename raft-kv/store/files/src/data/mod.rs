@@ -11,6 +11,9 @@
 //!
 //! One rule decides about garbage: an item is garbage if a checkpoint in the log has reached its
 //! revision and does not list it. No later checkpoint, of any node, can list it again.
+//!
+//! Each checkpoint visits all keys to find the items in use. Counters would be cheaper, but one
+//! wrong count could delete a file that is still needed.
 
 mod checkpoint;
 mod file;

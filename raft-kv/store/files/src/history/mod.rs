@@ -8,6 +8,10 @@
 //!
 //! The [`HistoryKeeper`] decides what to write, remove and `fetch`. It does no I/O: the `worker`
 //! runs its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.
+//!
+//! A record has the value before and after its change, so each file can be read, sent and removed
+//! by itself. LZ4 removes most of the repetition. Current values are in other files, because the
+//! history may be dropped, lost or fetched later, and they may not.
 
 mod archive;
 mod change_transfer;

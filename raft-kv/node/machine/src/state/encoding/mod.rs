@@ -5,8 +5,9 @@
 //! flattened, untagged and internally tagged types, no decoder even sees that happen. So each
 //! decoded value is encoded again, and [compared](compare) with the stored bytes.
 //!
-//! `wire_format.rs` specifies the bytes. `docs/decisions.md` says why the mapping from serde to
-//! CBOR is our own.
+//! `wire_format.rs` specifies the bytes. The crate `cbor4ii` reads and writes them, but the
+//! mapping from serde is our own. Those of `cbor4ii` and `rmp-serde` read `Some(None)` as `None`,
+//! and an adapter that corrects them, and limits the nesting depth, would be no shorter.
 
 mod data_loss_check;
 mod decoder;
