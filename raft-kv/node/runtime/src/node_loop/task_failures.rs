@@ -68,11 +68,14 @@ struct TaskFailure {
 }
 
 impl TaskFailure {
-    fn add_reason(&mut self, reason: String) {
-        if self.reasons.contains(&reason) {
+    fn add_reason(&mut self, reason: String, reasons_max: usize) {
+        if self.reasons.first() == Some(&reason) {
             return;
         }
-        if self.reasons.len() == REASONS_MAX {
+
+        // A reason that recurs is the latest one again.
+        self.reasons.retain(|known| *known != reason);
+        if self.reasons.len() == reasons_max {
             self.reasons.remove(1);
         }
         self.reasons.push(reason);
@@ -108,7 +111,13 @@ impl TaskFailures {
             reasons: Vec::new(),
             expiry,
         });
-        failure.add_reason(reason);
+        // Show all reasons of transfers, or one follower's errors could hide another's full disk.
+        // Each follower has only a few possible reasons.
+        let reasons_max = match task {
+            BackgroundTask::TransferSnapshot => usize::MAX,
+            _ => REASONS_MAX,
+        };
+        failure.add_reason(reason, reasons_max);
         failure.expiry = expiry;
     }
 
@@ -264,27 +273,30 @@ mod tests {
         assert_eq!((files.is_failing, files.failures), (false, 2));
     }
 
-    fn problems_after_failed_transfers(reasons: &[&str]) -> String {
+    fn problems_after(task: BackgroundTask, reasons: &[&str]) -> String {
         let mut failures = TaskFailures::default();
         for &reason in reasons {
-            failures.add(BackgroundTask::TransferSnapshot, reason.into(), 0);
+            failures.add(task, reason.into(), 0);
         }
         status(&failures).problems_text()
     }
 
     #[test]
     fn other_errors_of_a_transfer_do_not_hide_a_full_disk() {
+        let reasons = ["a", "disk is full", "a", "b", "c", "d", "e"];
         assert_eq!(
-            problems_after_failed_transfers(&["silent", "disk is full", "silent", "reset"]),
-            "silent; later: disk is full; later: reset"
+            problems_after(BackgroundTask::TransferSnapshot, &reasons),
+            "a; later: disk is full; later: b; later: c; later: d; later: e"
         );
     }
 
     #[test]
-    fn task_with_many_reasons_shows_the_first_and_the_latest() {
-        assert_eq!(
-            problems_after_failed_transfers(&["a", "b", "c", "d", "e", "f"]),
-            "a; later: d; later: e; later: f"
+    fn task_with_many_reasons_shows_the_first_and_those_that_recurred_last() {
+        let reasons = ["a", "disk is full", "b", "c", "disk is full", "a", "d"];
+        let problems = problems_after(BackgroundTask::UpdateFiles, &reasons);
+        assert!(
+            problems.contains(": a; later: c; later: disk is full; later: d;"),
+            "{problems}"
         );
     }
 
