@@ -344,6 +344,25 @@ fn clients_get_the_lock_in_the_order_of_their_requests() {
 }
 
 #[test]
+fn a_waiter_whose_lease_has_ended_exits_with_not_found() {
+    let env = TestEnv::new(1);
+    let mut lock_holder = LockProcess::start(&env, &["lock", "job"]);
+    lock_holder.read_line();
+    let lease = env.run_cli(&["lease", "grant", "1h"]).stdout;
+
+    for options in [["--ttl", "1h"], ["--lease", lease.trim()]] {
+        let mut waiter = LockProcess::start(&env, &[&["lock", "job"][..], &options].concat());
+        wait_until("it waits", || queued_keys(&env, "job").len() == 2);
+        let queue = queued_keys(&env, "job");
+        let newest = queue.iter().max_by_key(|kv| kv.create_revision).unwrap();
+        revoke_leases(&env, [newest.lease]);
+
+        let (status, message) = waiter.wait();
+        assert_eq!(status, 3, "{message}");
+    }
+}
+
+#[test]
 fn a_client_that_stops_waiting_leaves_the_queue() {
     let env = TestEnv::new(1);
     let mut lock_holder = LockProcess::start(&env, &["lock", "job"]);

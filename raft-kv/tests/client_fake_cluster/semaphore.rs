@@ -127,6 +127,26 @@ async fn try_once_takes_a_free_slot_or_leaves_no_key() {
 }
 
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
+async fn try_once_reports_an_outage_that_outlasts_its_lease_as_unavailable() {
+    let cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    let ttl = Duration::from_secs(1);
+
+    // The lease is granted and the key is queued, but the reply comes only after the outage.
+    cluster.inject_faults([Fault::Nothing, Fault::NoResponse]);
+    let trying = tokio::spawn(client.lock("s").limit(2).ttl(ttl).try_once().acquire());
+    wait_until(&cluster, |store| queue_keys(store, "s").len() == 1).await;
+    cluster.set_leader(None);
+    tokio::time::sleep(2 * ttl).await;
+    cluster.set_leader(Some(1));
+
+    let error = with_timeout(trying).await.unwrap().unwrap_err();
+    assert!(matches!(error, LockError::Unavailable(_)), "{error:?}");
+    assert_eq!(contender_count(&cluster, "s"), 0);
+}
+
+#[tokio::test]
 async fn a_holder_notices_only_the_loss_of_its_own_slot() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);

@@ -75,6 +75,8 @@ const LOST_LEASE_REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Exit status without COMMAND: as for other commands, and
+  1    the lock was lost while it was held
+  3    the lease ended, or the key was deleted, while waiting
   4    another client holds the lock (--try)
   5    timed out waiting for the lock (--wait)
   9    other clients use another --limit
@@ -272,6 +274,7 @@ impl LockRequest {
                 "`raft-cli locks {}` shows who holds it",
                 quote(&self.name)
             )),
+            LockError::Lost => Failure::new(Exit::NotFound, message),
             LockError::Blocked { .. } => Failure::new(Exit::Other, message)
                 .hint("choose a name that no other keys begin with, such as locks/NAME; or delete the key if nobody needs it"),
             // Suggest a grant for the lock's whole queue, because the denied key differs in each

@@ -498,6 +498,11 @@ impl AcquireAttempt<'_> {
                 last_timeout,
             },
             LockError::TimedOut => AttemptError::Failed(deadline_error(last_timeout)),
+            // Nobody has removed this client. It could not reach the cluster to renew its lease.
+            LockError::Lost if is_expired => {
+                let failure = last_timeout.unwrap_or_else(|| Cause::Deadline.into());
+                AttemptError::Failed(LockError::Unavailable(failure))
+            }
             error => AttemptError::Failed(error),
         })
     }
