@@ -75,7 +75,7 @@ const LOST_LEASE_REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Exit status without COMMAND: as for other commands, and
-  1    the lock was lost while it was held
+  1    the lock expired, or was removed, while it was held
   3    the lease ended, or the key was deleted, while waiting
   4    another client holds the lock (--try)
   5    timed out waiting for the lock (--wait)

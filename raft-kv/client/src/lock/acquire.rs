@@ -167,9 +167,9 @@ impl Acquire {
     }
 
     /// Acquires the lock. A client that cannot reach the cluster for longer than its time to live
-    /// loses its position, and queues again at the end. With a [shared lease](Self::lease), the
-    /// error is [`LockError::Lost`] instead. Dropping the future leaves the queue, in the
-    /// background.
+    /// loses its position, and queues again at the end. Instead, the error is
+    /// [`LockError::Unavailable`] with [`try_once`](Self::try_once), and [`LockError::Lost`] with a
+    /// [shared lease](Self::lease). Dropping the future leaves the queue, in the background.
     ///
     /// # Errors
     /// See [`LockError`].
@@ -400,8 +400,7 @@ impl Acquire {
 /// Why an attempt did not acquire the lock.
 enum AttemptError {
     Failed(LockError),
-    /// The client was in the queue, but could not reach the cluster before its lease expired. It
-    /// queues again.
+    /// The client could not reach the cluster before its lease expired. It queues again.
     Outage {
         lease: LeaseId,
         /// The failure of the last request, if it got no response. `None` if the cluster responds
@@ -449,6 +448,11 @@ impl AcquireAttempt<'_> {
                         let last_timeout = Some(failure);
                         AttemptError::Outage { lease, last_timeout }
                     }
+                    // The reply to the grant was delayed until the lease had expired.
+                    (Some(lease), LockError::Lost) => {
+                        AttemptError::Outage { lease, last_timeout: None }
+                    }
+                    (None, LockError::Lost) => self.unavailable(),
                     (_, error) => AttemptError::Failed(error),
                 })?
             }
@@ -484,7 +488,7 @@ impl AcquireAttempt<'_> {
         // A client that lost its position because it could not renew its lease queues again.
         let has_lost_position = has_entered && is_expired;
         let is_outage = match &error {
-            LockError::Lost => has_lost_position,
+            LockError::Lost => is_expired,
             // With a previous lease, this attempt was to queue again, and the outage continues.
             error if is_timeout(error) => has_lost_position || self.previous_lease.is_some(),
             _ => false,
@@ -498,13 +502,14 @@ impl AcquireAttempt<'_> {
                 last_timeout,
             },
             LockError::TimedOut => AttemptError::Failed(deadline_error(last_timeout)),
-            // Nobody has removed this client. It could not reach the cluster to renew its lease.
-            LockError::Lost if is_expired => {
-                let failure = last_timeout.unwrap_or_else(|| Cause::Deadline.into());
-                AttemptError::Failed(LockError::Unavailable(failure))
-            }
+            LockError::Lost if is_outage => self.unavailable(),
             error => AttemptError::Failed(error),
         })
+    }
+
+    /// The error for an outage that has outlasted the lease of this attempt.
+    fn unavailable(&self) -> AttemptError {
+        AttemptError::Failed(LockError::Unavailable(self.client.inner.deadline_failure()))
     }
 
     /// Grants the lease of this attempt.

@@ -39,7 +39,8 @@ pub enum LockError {
     /// The caller stopped waiting.
     #[error("stopped waiting for the lock")]
     GivenUp,
-    /// The client's key was deleted, or its lease expired or was revoked, before it held the lock.
+    /// The client's key was deleted, or its lease was revoked, before it held the lock. Or a shared
+    /// or detached lease has expired.
     #[error(
         "lost the place in the queue: the key was deleted, or its lease expired or was revoked"
     )]
@@ -57,7 +58,7 @@ pub enum LockError {
     /// The request breaks a rule or a limit. Trying again does not help.
     #[error("{0}")]
     Rejected(WriteRejection),
-    /// No node responded in time.
+    /// No node responded in time, or an outage has outlasted the lock's own lease.
     #[error("{0}")]
     Unavailable(Failure),
     /// No node responded in time, so the key of a [detached](Acquire::detached) lock may hold the

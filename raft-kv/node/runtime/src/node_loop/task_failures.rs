@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use raft_core::{Index, Raft, repair};
+use raft_core::{Index, NodeId, Raft, repair};
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::{Backend, BlockWriteResult, DiskEvent, Notice, WorkerResult};
 
@@ -14,8 +14,9 @@ use crate::monitoring::TaskMetrics;
 /// How long the status shows the failure of a task that may never run again.
 const FAILURE_EXPIRY_TICKS: u64 = 1_500;
 
-/// How many different reasons the status shows for one task.
-const REASONS_MAX: usize = 4;
+/// How many different reasons the status shows for one task. A transfer can fail for five reasons,
+/// so none of them is ever dropped.
+const REASONS_MAX: usize = 5;
 
 /// A kind of background task whose failures are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,8 +25,8 @@ pub(super) enum BackgroundTask {
     TakeSnapshot,
     /// Read a snapshot for a follower.
     ReadSnapshot,
-    /// Transfer a snapshot to a follower. A failure is often the follower's fault.
-    TransferSnapshot,
+    /// Transfer a snapshot to this follower. A failure is often the follower's fault.
+    TransferSnapshot(NodeId),
     /// Store the snapshot of another node.
     ReceiveSnapshot,
     /// Save the files of the backend.
@@ -36,16 +37,24 @@ pub(super) enum BackgroundTask {
     UpdateFiles,
 }
 
-/// All background tasks, with their names in the metrics.
-const TASK_METRIC_NAMES: [(BackgroundTask, &str); 7] = [
-    (BackgroundTask::TakeSnapshot, "snapshot"),
-    (BackgroundTask::ReadSnapshot, "send"),
-    (BackgroundTask::TransferSnapshot, "transfer"),
-    (BackgroundTask::ReceiveSnapshot, "receive"),
-    (BackgroundTask::SaveBackend, "state"),
-    (BackgroundTask::Scrub, "check"),
-    (BackgroundTask::UpdateFiles, "files"),
+/// The names of all background tasks in the metrics.
+const TASK_METRIC_NAMES: [&str; 7] = [
+    "snapshot", "send", "transfer", "receive", "state", "check", "files",
 ];
+
+impl BackgroundTask {
+    fn metric_name(self) -> &'static str {
+        match self {
+            Self::TakeSnapshot => "snapshot",
+            Self::ReadSnapshot => "send",
+            Self::TransferSnapshot(_) => "transfer",
+            Self::ReceiveSnapshot => "receive",
+            Self::SaveBackend => "state",
+            Self::Scrub => "check",
+            Self::UpdateFiles => "files",
+        }
+    }
+}
 
 /// The condition that clears a task's failure, even if the task does not succeed again.
 #[derive(Clone, Copy, Debug)]
@@ -68,14 +77,14 @@ struct TaskFailure {
 }
 
 impl TaskFailure {
-    fn add_reason(&mut self, reason: String, reasons_max: usize) {
+    fn add_reason(&mut self, reason: String) {
         if self.reasons.first() == Some(&reason) {
             return;
         }
 
-        // A reason that recurs is the latest one again.
+        // A later reason that recurs is the latest one again.
         self.reasons.retain(|known| *known != reason);
-        if self.reasons.len() == reasons_max {
+        if self.reasons.len() == REASONS_MAX {
             self.reasons.remove(1);
         }
         self.reasons.push(reason);
@@ -91,7 +100,7 @@ impl fmt::Display for TaskFailure {
 #[derive(Debug, Default)]
 pub(super) struct TaskFailures {
     active: BTreeMap<BackgroundTask, TaskFailure>,
-    counts: BTreeMap<BackgroundTask, u64>,
+    counts: BTreeMap<&'static str, u64>,
 }
 
 impl TaskFailures {
@@ -105,19 +114,13 @@ impl TaskFailures {
     }
 
     fn add_with_expiry(&mut self, task: BackgroundTask, reason: String, expiry: FailureExpiry) {
-        *self.counts.entry(task).or_default() += 1;
+        *self.counts.entry(task.metric_name()).or_default() += 1;
 
         let failure = self.active.entry(task).or_insert(TaskFailure {
             reasons: Vec::new(),
             expiry,
         });
-        // Show all reasons of transfers, or one follower's errors could hide another's full disk.
-        // Each follower has only a few possible reasons.
-        let reasons_max = match task {
-            BackgroundTask::TransferSnapshot => usize::MAX,
-            _ => REASONS_MAX,
-        };
-        failure.add_reason(reason, reasons_max);
+        failure.add_reason(reason);
         failure.expiry = expiry;
     }
 
@@ -186,7 +189,7 @@ impl TaskFailures {
         match notice {
             Notice::SnapshotNotSent { to, reason } => {
                 let reason = format!("cannot send a snapshot to node {}: {reason}", to.node);
-                self.add(BackgroundTask::TransferSnapshot, reason, now);
+                self.add(BackgroundTask::TransferSnapshot(to.node), reason, now);
             }
             Notice::SnapshotNotStored { last, reason } => {
                 self.add_snapshot_store_failure(reason, last.index);
@@ -218,7 +221,7 @@ impl TaskFailures {
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.active.iter().map(|(task, failure)| match task {
             // Do not use `TaskFailed` here: a faulty follower must not make a node unhealthy.
-            BackgroundTask::TransferSnapshot => Problem::other(failure.to_string()),
+            BackgroundTask::TransferSnapshot(_) => Problem::other(failure.to_string()),
             // The state machine may be the cause, so do not blame the disk. A disk error has its
             // own hint.
             BackgroundTask::TakeSnapshot => ProblemKind::TaskFailed
@@ -230,10 +233,10 @@ impl TaskFailures {
     }
 
     pub(super) fn metrics(&self, corrupt_files: &CorruptFiles) -> Vec<TaskMetrics> {
-        let task_metrics = |(task, name)| {
-            let mut is_failing = self.active.contains_key(&task);
-            let mut failures = self.counts.get(&task).copied().unwrap_or(0);
-            if task == BackgroundTask::Scrub {
+        let task_metrics = |name| {
+            let mut is_failing = self.active.keys().any(|task| task.metric_name() == name);
+            let mut failures = self.counts.get(name).copied().unwrap_or(0);
+            if name == BackgroundTask::Scrub.metric_name() {
                 is_failing |= corrupt_files.unrepaired_count() > 0;
                 failures += corrupt_files.found_count();
             }
@@ -273,29 +276,39 @@ mod tests {
         assert_eq!((files.is_failing, files.failures), (false, 2));
     }
 
-    fn problems_after(task: BackgroundTask, reasons: &[&str]) -> String {
-        let mut failures = TaskFailures::default();
-        for &reason in reasons {
-            failures.add(task, reason.into(), 0);
-        }
-        status(&failures).problems_text()
-    }
-
     #[test]
-    fn other_errors_of_a_transfer_do_not_hide_a_full_disk() {
-        let reasons = ["a", "disk is full", "a", "b", "c", "d", "e"];
+    fn other_errors_of_transfers_do_not_hide_a_full_disk() {
+        let mut failures = TaskFailures::default();
+        for (node, reasons) in [
+            (2, ["a", "disk is full", "b", "c", "d"]),
+            (3, ["v", "w", "x", "y", "z"]),
+        ] {
+            for reason in reasons {
+                let task = BackgroundTask::TransferSnapshot(NodeId(node));
+                failures.add(task, reason.into(), node);
+            }
+        }
+        let problems = status(&failures).problems_text();
+        assert!(problems.contains("disk is full"), "{problems}");
+
+        // The errors of one follower expire, although another still fails.
+        failures.expire(None, 2 + FAILURE_EXPIRY_TICKS);
         assert_eq!(
-            problems_after(BackgroundTask::TransferSnapshot, &reasons),
-            "a; later: disk is full; later: b; later: c; later: d; later: e"
+            status(&failures).problems_text(),
+            "v; later: w; later: x; later: y; later: z"
         );
     }
 
     #[test]
     fn task_with_many_reasons_shows_the_first_and_those_that_recurred_last() {
-        let reasons = ["a", "disk is full", "b", "c", "disk is full", "a", "d"];
-        let problems = problems_after(BackgroundTask::UpdateFiles, &reasons);
+        let mut failures = TaskFailures::default();
+        for reason in ["a", "full", "b", "c", "d", "full", "a", "e"] {
+            failures.add(BackgroundTask::UpdateFiles, reason.into(), 0);
+        }
+
+        let problems = status(&failures).problems_text();
         assert!(
-            problems.contains(": a; later: c; later: disk is full; later: d;"),
+            problems.contains(": a; later: c; later: d; later: full; later: e;"),
             "{problems}"
         );
     }
@@ -303,7 +316,7 @@ mod tests {
     #[test]
     fn failed_snapshot_transfer_does_not_make_the_leader_unhealthy() {
         let mut failures = TaskFailures::default();
-        failures.add(BackgroundTask::TransferSnapshot, "why".into(), 0);
+        failures.add(BackgroundTask::TransferSnapshot(NodeId(2)), "why".into(), 0);
         assert_eq!(status(&failures).problems_text(), "why");
         assert_eq!(status(&failures).disk_faults().count(), 0);
     }
