@@ -50,7 +50,8 @@ pub enum Event {
 /// ```
 /// use std::sync::Arc;
 /// use std::time::Duration;
-/// use raft_net_tcp::{AdmitAll, Connection, Event, Local, NetworkConfig, Policy};
+/// use raft_net_tcp::advanced::{Connection, Event};
+/// use raft_net_tcp::{AdmitAll, Local, NetworkConfig, Policy};
 /// use raft_net_tcp::{ProcessIdentity, Role, Versions};
 ///
 /// let config = Arc::new(NetworkConfig::default());

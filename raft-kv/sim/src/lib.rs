@@ -8,7 +8,7 @@
 //! use raft_kv_sim::{Setup, run_kv};
 //!
 //! // The seed decides the size of the cluster, its clients and its faults.
-//! let report = run_kv(&Setup::draw(7));
+//! let report = run_kv(&Setup::draw(7), false);
 //! assert!(report.violation.is_none(), "{:?}", report.violation);
 //! ```
 //!

@@ -147,6 +147,26 @@ async fn try_once_reports_an_outage_that_outlasts_its_lease_as_unavailable() {
 }
 
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
+async fn a_lease_that_ends_before_its_grant_is_answered_is_an_outage() {
+    let cluster = FakeCluster::start(1).await;
+    let other = client(&cluster);
+    let ttl = Duration::from_secs(1);
+
+    cluster.inject_faults([Fault::NoResponse]);
+    let trying = tokio::spawn(client(&cluster).lock("s").limit(2).ttl(ttl).acquire());
+    wait_until(&cluster, |store| store.leases(0).next().is_some()).await;
+    let (lease, _) = cluster.store(|store| store.leases(0).next().unwrap());
+    other.revoke(lease).await.unwrap();
+    cluster.set_leader(None);
+    tokio::time::sleep(2 * ttl).await;
+    cluster.set_leader(Some(1));
+
+    let error = with_timeout(trying).await.unwrap().unwrap_err();
+    assert!(matches!(error, LockError::Unavailable(_)), "{error:?}");
+}
+
+#[tokio::test]
 async fn a_holder_notices_only_the_loss_of_its_own_slot() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);

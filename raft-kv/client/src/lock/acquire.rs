@@ -168,8 +168,9 @@ impl Acquire {
 
     /// Acquires the lock. A client that cannot reach the cluster for longer than its time to live
     /// loses its position, and queues again at the end. Instead, the error is
-    /// [`LockError::Unavailable`] with [`try_once`](Self::try_once), and [`LockError::Lost`] with a
-    /// [shared lease](Self::lease). Dropping the future leaves the queue, in the background.
+    /// [`LockError::Unavailable`] with [`try_once`](Self::try_once) or before the first lease is
+    /// granted, and [`LockError::Lost`] with a [shared lease](Self::lease). Dropping the future
+    /// leaves the queue, in the background.
     ///
     /// # Errors
     /// See [`LockError`].
