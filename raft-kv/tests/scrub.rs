@@ -100,6 +100,28 @@ fn corrupt_all_file_kinds(dir: &Path) -> BTreeSet<String> {
     corrupt
 }
 
+/// Waits until node 1 has all entries, and has recorded the last one in its superblock. That write
+/// replaces one of the superblock's two copies, so it could undo a corruption.
+async fn wait_until_log_is_idle(nodes: &Nodes, client: &Client, dir: &Path) {
+    /// Where the two copies have the index of the last entry. See `raft-log/src/log_format.rs`.
+    const LAST_INDEX_OFFSETS: [usize; 2] = [464, 4096 + 464];
+
+    let mut last = 0;
+    for address in nodes.cluster.values() {
+        let status = wait_for_some(async || client.status(address).await.ok()).await;
+        last = last.max(status.last);
+    }
+
+    wait_until(async || {
+        let superblock = fs::read(dir.join("superblock")).unwrap();
+        let index_at = |at: usize| u64::from_le_bytes(superblock[at..at + 8].try_into().unwrap());
+        LAST_INDEX_OFFSETS
+            .into_iter()
+            .any(|at| index_at(at) >= last)
+    })
+    .await;
+}
+
 /// Starts a scrub, and waits until all corrupt files are repaired.
 async fn scrub_and_repair(client: &Client, address: &str) -> ScrubReport {
     wait_for_some(async || client.scrub(address, true).await.ok()).await;
@@ -168,6 +190,7 @@ async fn a_running_node_repairs_and_counts_corruption_in_all_its_files() {
     nodes.start_all(with_rare_snapshots).await;
     client.put("started", "").await.unwrap();
     let address = nodes.cluster[&1].clone();
+    wait_until_log_is_idle(&nodes, &client, &dir).await;
     assert_eq!(scrub_and_repair(&client, &address).await.corrupt_count, 0);
 
     let corrupt = corrupt_all_file_kinds(&dir);
