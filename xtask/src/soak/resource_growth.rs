@@ -73,10 +73,13 @@ const APP_MEMORY: Resource = Resource {
     nodes: &[NEVER_STOPPED],
 };
 
-/// mimalloc retains free space for each thread, which makes up half of the store's resident memory.
-/// That space can grow by 2 MiB within minutes, while the heap stays the same.
+/// mimalloc gives each thread its own pages for each size of block, and a page that has once been
+/// full stays resident while it is in use. The store has about 400 such pages, with 43 to 58 MiB
+/// together. Their number does not grow, but their resident part creeps towards that size: by about
+/// 1 MiB in 20 minutes, and in steps of 2 MiB when a thread has its first burst of work. A third of
+/// a run may have one such step.
 const STORE_MEMORY: Resource = Resource {
-    tolerance: |level| level * 0.2,
+    tolerance: |_| 4.0,
     ..APP_MEMORY
 };
 
