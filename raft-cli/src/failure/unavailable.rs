@@ -54,7 +54,7 @@ impl Failure {
             Some(TLS_HINT)
         } else if any_endpoint(knows_leader) {
             Some(
-                "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a quorum is running, and that no data file is corrupt",
+                "there is a leader, but it did not answer in time; try again, use a longer --timeout, or check with `raft-cli status` that a quorum is running, and that no data file is corrupt",
             )
         } else if any_endpoint(rejects_temporarily)
             && any_endpoint(|state| *state == EndpointState::NotAsked)

@@ -167,6 +167,26 @@ async fn a_lease_that_ends_before_its_grant_is_answered_is_an_outage() {
 }
 
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
+async fn a_client_whose_lease_expires_before_it_is_queued_tries_again() {
+    let mut cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    let ttl = Duration::from_secs(1);
+
+    // The lease is granted, but the node is too busy for the key, and then the outage begins.
+    cluster.inject_faults([Fault::Nothing]);
+    cluster.inject_faults([Fault::Busy; 5]);
+    let acquiring = tokio::spawn(client.lock("s").limit(2).ttl(ttl).acquire());
+    wait_until(&cluster, |store| store.lease_count() == 1).await;
+    cluster.stop(1);
+    wait_until(&cluster, |store| store.lease_count() == 0).await;
+    cluster.restart(1).await;
+
+    let _lock = with_timeout(acquiring).await.unwrap().unwrap();
+    assert_eq!(contender_count(&cluster, "s"), 1);
+}
+
+#[tokio::test]
 async fn a_holder_notices_only_the_loss_of_its_own_slot() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
