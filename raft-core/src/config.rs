@@ -58,9 +58,9 @@ pub struct Config {
     /// The maximum number of pending reads. Further reads are rejected with
     /// [`ReadError::Busy`](crate::ReadError::Busy). The default is 65,536.
     pub reads_max: usize,
-    /// A leader steps down if its disk makes no progress for this many ticks, unless no other voter
-    /// is healthier. See [`health::set_disk_wait`](crate::health::set_disk_wait). The default is
-    /// 200.
+    /// A leader steps down if its disk makes no progress for this many ticks, unless no healthier
+    /// voter can take over. See [`health::set_disk_wait`](crate::health::set_disk_wait). The
+    /// default is 200.
     pub disk_stall_ticks: u32,
     /// When to take snapshots. The default is none: the log grows forever, and the driver needs no
     /// support for snapshots.

@@ -221,8 +221,8 @@ pub enum Event {
     DiskStalled {
         /// The duration of the stall, in ticks.
         ticks: u64,
-        /// Whether the leader has stepped down. It remains the leader if no other voter is
-        /// healthier.
+        /// Whether the leader has stepped down. It remains the leader if no healthier voter can
+        /// take over.
         stepped_down: bool,
     },
     /// The leader has found that a member is much slower than a quorum of the voters. If that

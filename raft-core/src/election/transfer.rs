@@ -174,7 +174,7 @@ impl Raft {
             && leadership
                 .peers
                 .get(&node)
-                .is_some_and(|peer| peer.health.lacks_quorum)
+                .is_some_and(|peer| self.would_lack_quorum(peer))
         {
             return Err(TransferError::LacksQuorum(node));
         }
@@ -183,7 +183,8 @@ impl Raft {
         Ok(MemberId { node, incarnation })
     }
 
-    /// Records whether too many voters are silent for `peer` to win an election.
+    /// Records whether too many voters are silent for `peer` to win an election, with and without
+    /// this node's vote.
     pub(crate) fn record_quorum_reachability(
         &mut self,
         peer: NodeId,
@@ -196,8 +197,20 @@ impl Raft {
                 .any(|&(voter, ticks)| voter.node == node && ticks >= timeout)
         };
 
+        let me = self.me().node;
         let lacks_quorum = !self.is_quorum(|node| !is_silent(node));
-        self.with_peer(peer, |peer| peer.health.lacks_quorum = lacks_quorum);
+        let needs_leader = !self.is_quorum(|node| node != me && !is_silent(node));
+        self.with_peer(peer, |peer| {
+            peer.health.lacks_quorum = lacks_quorum;
+            peer.health.needs_leader_for_quorum = needs_leader;
+        });
+    }
+
+    /// Whether `peer` would have no quorum as this leader's successor. A leader whose log has
+    /// stalled could neither vote for it nor store its entries.
+    pub(crate) fn would_lack_quorum(&self, peer: &Progress) -> bool {
+        peer.health.lacks_quorum
+            || (peer.health.needs_leader_for_quorum && self.commits_despite_stalled_log())
     }
 
     fn best_transfer_target(&self) -> Option<MemberId> {
@@ -224,7 +237,7 @@ impl Raft {
             })
             // Skip peers that reach no quorum: they would depose this leader, and then lose the
             // election.
-            .filter(|peer| !peer.health.lacks_quorum)
+            .filter(|peer| !self.would_lack_quorum(peer))
             .max_by_key(|peer| {
                 let member = self.membership().member(peer.member.node);
                 (

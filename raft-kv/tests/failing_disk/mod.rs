@@ -16,7 +16,7 @@ use cluster::{Cluster, HANGS, IO_ERROR, NO_SPACE, VALUE};
 const NO_SNAPSHOTS: u64 = 1_000_000;
 const MIB: usize = 1 << 20;
 const STEP_DOWN_LOG_LINE: &str = "without any progress; stepping down as leader";
-const STILL_LEADING_LOG_LINE: &str = "still leading, because no other voter is better off";
+const STILL_LEADING_LOG_LINE: &str = "still leading, because no healthier voter can take over";
 const HANGING_METRIC: &str = "raft_kv_disk_hanging_seconds ";
 
 /// Lets a call hang on the leader, and returns its id.

@@ -9,19 +9,23 @@
 //! | the log | all voters, because all write | the log of one voter is better |
 //! | the driver | perhaps only leaders, because they read for others | no voter had a similar one |
 //!
+//! A leader with a stalled log can still commit on its followers' disks. If those followers cannot
+//! reach each other, a successor could not, so the leader stays.
+//!
 //! # Where it enters the protocol
 //!
 //! - `raft-core/src/step.rs::on_tick` calls `remember_disk_stall`.
 //! - `peer_health.rs` reports `own_stalls` to the leader, and
 //!   `raft-core/src/election/transfer.rs::best_transfer_target_where` prefers voters without any.
 //! - `raft-core/src/replication/leader.rs::on_leader_tick` calls `step_down_if_stalled`.
+//! - `raft-core/src/election/transfer.rs::would_lack_quorum` asks `commits_despite_stalled_log`.
 //! - If `is_driver_stalled`, `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets
 //!   other voters campaign first, and `raft-core/src/election/transfer.rs::on_timeout_now` ignores
 //!   a transfer.
 
 use crate::effect::{Effect, Event};
 use crate::raft::Raft;
-use crate::replication::progress::Progress;
+use crate::replication::progress::{Mode, Progress};
 
 /// A leader steps down if its stall is more than this many times as long as that of another voter.
 const STEP_DOWN_STALL_RATIO: u64 = 2;
@@ -77,7 +81,7 @@ struct RecentStall {
 /// reads by the state machine.
 ///
 /// When the stall reaches [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), a
-/// leader steps down, unless no other voter is healthier. Any other node rejects a leadership
+/// leader steps down, unless no healthier voter can take over. Any other node rejects a leadership
 /// transfer, and lets the other voters start an election first.
 pub fn set_disk_wait(raft: &mut Raft, ticks: u32) {
     raft.disk_stall.driver_wait_ticks = ticks.into();
@@ -178,6 +182,22 @@ impl Raft {
         self.best_transfer_target_where(is_similar).is_some()
     }
 
+    /// Whether this leader's log has stalled, but its entries still go to a quorum of followers.
+    pub(crate) fn commits_despite_stalled_log(&self) -> bool {
+        let keeps_up =
+            |peer: &Progress| peer.mode == Mode::Replicate && peer.next_index > self.commit;
+
+        self.log_wait_ticks() >= self.stall_limit_ticks()
+            && self.is_quorum(|node| self.responding_peer(node).is_some_and(keeps_up))
+    }
+
+    /// Whether an election could be won by a voter that needs this leader's stalled log.
+    fn is_election_risky(&self) -> bool {
+        let voters = self.membership().voters().iter();
+        let mut peers = voters.filter_map(|&node| self.responding_peer(node));
+        self.commits_despite_stalled_log() && peers.any(|peer| peer.health.needs_leader_for_quorum)
+    }
+
     /// Steps down if the disk has stalled, and another voter can do better. Returns whether it did.
     pub(crate) fn step_down_if_stalled(&mut self) -> bool {
         if !is_disk_stalled(self) {
@@ -200,8 +220,12 @@ impl Raft {
             |wait: u64, stall: u32| u64::from(stall) * STEP_DOWN_STALL_RATIO < wait;
 
         // Require an up-to-date log of a successor. A voter that is behind cannot win, so this node
-        // would only be elected again.
-        let needed = self.commit.max(term_start);
+        // would only be elected again. With the whole log, it takes over without an open election.
+        let needed = if self.is_election_risky() {
+            self.log.last().index
+        } else {
+            self.commit.max(term_start)
+        };
         let is_better = |peer: &Progress| {
             // Compare a log stall only with the peer's log stalls. It blocks all writes, so even a
             // voter whose reads hang is a better leader.

@@ -34,6 +34,8 @@ pub(crate) struct PeerHealth {
     pub(crate) delays: Delays,
     /// Whether too many voters are silent for the peer to win an election.
     pub(crate) lacks_quorum: bool,
+    /// Whether the peer reaches no quorum that leaves out this leader.
+    pub(crate) needs_leader_for_quorum: bool,
     /// Set if the connection for entries has broken since the peer last acknowledged a new entry.
     pub(crate) connection_losses: Option<ConnectionLosses>,
 }

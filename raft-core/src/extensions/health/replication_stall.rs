@@ -160,7 +160,7 @@ impl Raft {
     }
 
     /// A peer of this leader, unless it has been silent for an election timeout.
-    fn responding_peer(&self, node: NodeId) -> Option<&Progress> {
+    pub(super) fn responding_peer(&self, node: NodeId) -> Option<&Progress> {
         let Role::Leader(leadership) = &self.role else {
             return None;
         };

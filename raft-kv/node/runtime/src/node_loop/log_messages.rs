@@ -127,7 +127,7 @@ fn log_core_event(event: &Event) {
             let then = if *stepped_down {
                 "stepping down as leader"
             } else {
-                "still leading, because no other voter is better off"
+                "still leading, because no healthier voter can take over"
             };
             let waited = ticks_to_duration(*ticks);
             warn!("the disk has held up requests for {waited:.1?} without any progress; {then}");
