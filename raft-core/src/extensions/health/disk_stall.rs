@@ -18,14 +18,15 @@
 //! - `peer_health.rs` reports `own_stalls` to the leader, and
 //!   `raft-core/src/election/transfer.rs::best_transfer_target_where` prefers voters without any.
 //! - `raft-core/src/replication/leader.rs::on_leader_tick` calls `step_down_if_stalled`.
-//! - `raft-core/src/election/transfer.rs::would_lack_quorum` asks `commits_despite_stalled_log`.
+//! - `raft-core/src/election/transfer.rs::would_lack_quorum` asks
+//!   `can_commit_despite_stalled_log`.
 //! - If `is_driver_stalled`, `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets
 //!   other voters campaign first, and `raft-core/src/election/transfer.rs::on_timeout_now` ignores
 //!   a transfer.
 
 use crate::effect::{Effect, Event};
 use crate::raft::Raft;
-use crate::replication::progress::{Mode, Progress};
+use crate::replication::progress::Progress;
 
 /// A leader steps down if its stall is more than this many times as long as that of another voter.
 const STEP_DOWN_STALL_RATIO: u64 = 2;
@@ -182,20 +183,18 @@ impl Raft {
         self.best_transfer_target_where(is_similar).is_some()
     }
 
-    /// Whether this leader's log has stalled, but its entries still go to a quorum of followers.
-    pub(crate) fn commits_despite_stalled_log(&self) -> bool {
-        let keeps_up =
-            |peer: &Progress| peer.mode == Mode::Replicate && peer.next_index > self.commit;
-
+    /// Whether this leader's log has stalled, but the followers that respond are a quorum.
+    pub(crate) fn can_commit_despite_stalled_log(&self) -> bool {
         self.log_wait_ticks() >= self.stall_limit_ticks()
-            && self.is_quorum(|node| self.responding_peer(node).is_some_and(keeps_up))
+            && self.is_quorum(|node| self.responding_peer(node).is_some())
     }
 
     /// Whether an election could be won by a voter that needs this leader's stalled log.
     fn is_election_risky(&self) -> bool {
         let voters = self.membership().voters().iter();
         let mut peers = voters.filter_map(|&node| self.responding_peer(node));
-        self.commits_despite_stalled_log() && peers.any(|peer| peer.health.needs_leader_for_quorum)
+        self.can_commit_despite_stalled_log()
+            && peers.any(|peer| peer.health.needs_leader_for_quorum)
     }
 
     /// Steps down if the disk has stalled, and another voter can do better. Returns whether it did.
