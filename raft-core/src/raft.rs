@@ -274,6 +274,7 @@ impl Raft {
             leadership.pending_proposals.push_back(PendingProposal {
                 id: ProposalId { entry: id },
                 bytes,
+                proposed_at: self.now,
             });
             leadership.pending_proposal_bytes += bytes;
             self.log.append(entry);

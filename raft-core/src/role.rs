@@ -93,4 +93,6 @@ pub(crate) struct Leadership {
 pub(crate) struct PendingProposal {
     pub(crate) id: ProposalId,
     pub(crate) bytes: usize,
+    /// The tick at which the leader accepted it.
+    pub(crate) proposed_at: u64,
 }

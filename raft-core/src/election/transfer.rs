@@ -210,7 +210,7 @@ impl Raft {
     /// stalled could neither vote for it nor store its entries.
     pub(crate) fn would_lack_quorum(&self, peer: &Progress) -> bool {
         peer.health.lacks_quorum
-            || (peer.health.needs_leader_for_quorum && self.can_commit_despite_stalled_log())
+            || (peer.health.needs_leader_for_quorum && self.commits_despite_stalled_log())
     }
 
     fn best_transfer_target(&self) -> Option<MemberId> {

@@ -10,7 +10,7 @@
 //! | the driver | perhaps only leaders, because they read for others | no voter had a similar one |
 //!
 //! A leader with a stalled log can still commit on its followers' disks. If those followers cannot
-//! reach each other, a successor could not, so the leader stays.
+//! reach each other, a successor could not, so the leader stays while its proposals commit.
 //!
 //! # Where it enters the protocol
 //!
@@ -18,8 +18,7 @@
 //! - `peer_health.rs` reports `own_stalls` to the leader, and
 //!   `raft-core/src/election/transfer.rs::best_transfer_target_where` prefers voters without any.
 //! - `raft-core/src/replication/leader.rs::on_leader_tick` calls `step_down_if_stalled`.
-//! - `raft-core/src/election/transfer.rs::would_lack_quorum` asks
-//!   `can_commit_despite_stalled_log`.
+//! - `raft-core/src/election/transfer.rs::would_lack_quorum` asks `commits_despite_stalled_log`.
 //! - If `is_driver_stalled`, `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets
 //!   other voters campaign first, and `raft-core/src/election/transfer.rs::on_timeout_now` ignores
 //!   a transfer.
@@ -27,6 +26,7 @@
 use crate::effect::{Effect, Event};
 use crate::raft::Raft;
 use crate::replication::progress::Progress;
+use crate::role::Role;
 
 /// A leader steps down if its stall is more than this many times as long as that of another voter.
 const STEP_DOWN_STALL_RATIO: u64 = 2;
@@ -183,18 +183,22 @@ impl Raft {
         self.best_transfer_target_where(is_similar).is_some()
     }
 
-    /// Whether this leader's log has stalled, but the followers that respond are a quorum.
-    pub(crate) fn can_commit_despite_stalled_log(&self) -> bool {
-        self.log_wait_ticks() >= self.stall_limit_ticks()
-            && self.is_quorum(|node| self.responding_peer(node).is_some())
+    /// Whether this leader's log has stalled, but its proposals have not.
+    pub(crate) fn commits_despite_stalled_log(&self) -> bool {
+        let Role::Leader(leadership) = &self.role else {
+            return false;
+        };
+
+        let oldest = leadership.pending_proposals.front();
+        let commit_wait = oldest.map_or(0, |proposal| self.now - proposal.proposed_at);
+        self.log_wait_ticks() >= self.stall_limit_ticks() && commit_wait < self.stall_limit_ticks()
     }
 
     /// Whether an election could be won by a voter that needs this leader's stalled log.
     fn is_election_risky(&self) -> bool {
         let voters = self.membership().voters().iter();
         let mut peers = voters.filter_map(|&node| self.responding_peer(node));
-        self.can_commit_despite_stalled_log()
-            && peers.any(|peer| peer.health.needs_leader_for_quorum)
+        self.commits_despite_stalled_log() && peers.any(|peer| peer.health.needs_leader_for_quorum)
     }
 
     /// Steps down if the disk has stalled, and another voter can do better. Returns whether it did.
