@@ -31,7 +31,7 @@ pub use crate::membership::removed_members::may_know_as_member;
 ///   election timeout.
 /// - A leader does not transfer leadership to a voter that has reached no quorum for an
 ///   election timeout, until its next report. While the leader's log has stalled but its
-///   proposals commit, the voter's quorum must not include the leader.
+///   commits have not, the voter's quorum must not include the leader.
 pub fn report_silences(raft: &mut Raft, reporter: MemberId, silences: &[(MemberId, u64)]) {
     if raft.membership().is_voter(reporter) {
         raft.record_survey_silences(reporter.node, silences);

@@ -10,7 +10,7 @@
 //! | the driver | perhaps only leaders, because they read for others | no voter had a similar one |
 //!
 //! A leader with a stalled log can still commit on its followers' disks. If those followers cannot
-//! reach each other, a successor could not, so the leader stays while its proposals commit.
+//! reach each other, a successor could not, so the leader stays unless its commits stall too.
 //!
 //! # Where it enters the protocol
 //!
@@ -183,7 +183,7 @@ impl Raft {
         self.best_transfer_target_where(is_similar).is_some()
     }
 
-    /// Whether this leader's log has stalled, but its proposals have not.
+    /// Whether this leader's log has stalled, but neither its no-op nor a proposal has.
     pub(crate) fn commits_despite_stalled_log(&self) -> bool {
         let Role::Leader(leadership) = &self.role else {
             return false;
@@ -191,7 +191,9 @@ impl Raft {
 
         let oldest = leadership.pending_proposals.front();
         let commit_wait = oldest.map_or(0, |proposal| self.now - proposal.proposed_at);
-        self.log_wait_ticks() >= self.stall_limit_ticks() && commit_wait < self.stall_limit_ticks()
+        self.log_wait_ticks() >= self.stall_limit_ticks()
+            && self.commit >= leadership.term_start
+            && commit_wait < self.stall_limit_ticks()
     }
 
     /// Whether an election could be won by a voter that needs this leader's stalled log.
