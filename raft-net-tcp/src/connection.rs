@@ -276,11 +276,15 @@ impl Connection {
         self.decoder.read_buffer()
     }
 
-    /// Processes the bytes in the [`read_buffer`](Connection::read_buffer).
+    /// Processes the bytes in the [`read_buffer`](Connection::read_buffer), and sends a ping if one
+    /// is due.
     pub fn handle_read(&mut self, bytes: usize, now: Duration) {
         self.decoder.record_read(bytes);
         self.last_received_at = now;
         self.decode_frames(now);
+
+        // A receiver that always has bytes to read never gets to check its timer.
+        self.ping_if_due(now);
     }
 
     /// Reports that the other side has closed its half of the connection (end of file).
@@ -319,24 +323,32 @@ impl Connection {
 
         let is_silent =
             self.is_reading && now >= self.last_received_at.saturating_add(open.silence_timeout);
+        let stall_deadline = self
+            .last_send_progress_at
+            .saturating_add(open.stall_timeout);
+        let is_stalled = self.encoder.unsent_bytes() > 0 && now >= stall_deadline;
+
         if is_silent {
             let after = open.silence_timeout;
             self.close_with(CloseReason::Silence { after });
-        } else if self.encoder.unsent_bytes() > 0 {
-            // Send no ping, because it would only wait behind the unsent bytes.
-            if now
-                >= self
-                    .last_send_progress_at
-                    .saturating_add(open.stall_timeout)
-            {
-                let after = open.stall_timeout;
-                self.close_with(CloseReason::Stalled { after });
-            }
-        } else if now
-            >= self
-                .last_send_progress_at
-                .saturating_add(open.ping_interval)
-        {
+        } else if is_stalled {
+            let after = open.stall_timeout;
+            self.close_with(CloseReason::Stalled { after });
+        } else {
+            self.ping_if_due(now);
+        }
+    }
+
+    fn ping_if_due(&mut self, now: Duration) {
+        let Some(open) = self.open_state() else {
+            return;
+        };
+
+        // Send no ping behind unsent bytes, because it would only wait for them.
+        let due_at = self
+            .last_send_progress_at
+            .saturating_add(open.ping_interval);
+        if self.encoder.unsent_bytes() == 0 && now >= due_at {
             self.encoder.push_frame(KIND_PING, 0, &Body::default());
             // Restart the stall timeout, so that the other side has all of it to read the ping.
             self.last_send_progress_at = now;

@@ -1,13 +1,13 @@
 //! One queue for the frames of all connections.
 
 use futures_util::future::{join, join_all};
-use raft_net_tcp::{Client, Inbox, Link, NetworkConfig, Role};
+use raft_net_tcp::{Client, Inbox, Link, Role};
 use tokio::runtime::Builder;
 
 use crate::common::{address, dial, listen, network_with_long_timeouts, with_timeout};
 
 async fn inbox_with_clients(clients: usize) -> (Inbox, Vec<Link>) {
-    let listener = listen(1, NetworkConfig::default()).await;
+    let listener = listen(1, network_with_long_timeouts()).await;
     let address = address(&listener);
     let inbox = Inbox::new(listener);
 

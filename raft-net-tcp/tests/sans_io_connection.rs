@@ -325,6 +325,23 @@ fn pings_keep_an_idle_connection_open_and_silence_closes_it() {
     assert!(now <= stopped + ms(500));
 }
 
+/// A driver checks its timer only when it has nothing to read. That may never happen to a receiver
+/// that is slower than its sender.
+#[test]
+fn a_receiver_that_is_too_busy_for_its_timer_still_sends_pings() {
+    let (mut sender, mut receiver) = open_pair();
+    for now in (0..100).map(|step| START + ms(step * 100)) {
+        sender.send(1, 1, &"stream".into()).unwrap();
+        receiver.receive(&take_output(&mut sender, now), now);
+
+        for chunk in receiver.take_transmit(now) {
+            sender.receive(&chunk, now);
+        }
+        sender.handle_timeout(now);
+        assert_eq!(sender.close_reason(), None, "after {:?}", now - START);
+    }
+}
+
 /// The side with the longer timeout sends pings often enough for the other side. But there is a
 /// limit, because otherwise many clients together could keep a node busy.
 #[test]
