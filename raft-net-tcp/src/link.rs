@@ -155,8 +155,9 @@ impl Receiver {
     /// Closes the connection, as dropping does, and waits until the queued frames are sent. Call
     /// this before the process exits, or they may be lost.
     ///
-    /// If the other side stops reading, it may lose the last frames after a second. If it reads
-    /// slowly, the wait may be long, so limit it with `tokio::time::timeout`.
+    /// The other side may lose the last frames if it stops reading for a second, or needs longer
+    /// than that for the bytes in the sockets' buffers. If it reads slowly, the wait may be long,
+    /// so limit it with `tokio::time::timeout`.
     pub async fn close(mut self) {
         self.send_queue.close();
         let _ = (&mut self.task).await;
