@@ -74,6 +74,13 @@ impl LockProcess {
         let mut text = String::new();
         let mut stderr = self.process.stderr.take().unwrap();
         stderr.read_to_string(&mut text).unwrap();
+
+        // Leave out the note that names the holder. It appears only if the wait was long.
+        let lines = text.split_inclusive('\n');
+        let text = lines
+            .filter(|line| !line.starts_with("note: waiting for "))
+            .collect();
+
         // A shell also reports death by a signal as 128 plus the signal.
         let signaled = status.signal().map(|signal| 128 + signal);
         (status.code().or(signaled).unwrap(), text)
