@@ -100,7 +100,7 @@ fn page_rejects_commands_without_its_token_or_origin() {
 }
 
 #[test]
-#[ignore = "needs chromedriver"]
+#[ignore = "runs alone; needs chromedriver"]
 fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     let browser = Browser::start();
     let folder = tempfile::tempdir().unwrap();
