@@ -18,6 +18,9 @@ use crate::harness::{WAIT_TIMEOUT, binaries, eventually};
 const EVENT_LINES: &str =
     "[...document.querySelectorAll('#story span')].map(line => line.textContent)";
 
+/// An expression for the explanation of an exercise's last step.
+const LEARNED: &str = "document.querySelector('#lesson-learned').textContent";
+
 const TRANSACTION: &str = r#"{
     "if": [{"key": "a", "exists": false}],
     "then": [{"put": "a", "value": "1"}, {"txn": {"then": [{"delete": "b"}]}}]
@@ -115,19 +118,43 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
         anyhow::ensure!(metrics.contains("\nraft_kv_sessions 1\n"), "{metrics}");
         Ok(())
     });
-    let learned = "document.querySelector('#lesson-learned').textContent";
     browser.click("#lesson-next");
     browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
     browser.click("#lesson-do");
-    browser.wait_until(&format!("{learned}.startsWith('The new box is hollow')"));
+    browser.wait_until(&format!("{LEARNED}.startsWith('The new box is hollow')"));
     // The exercise continues after a reload.
     browser.evaluate("location.reload()");
     browser.wait_until("document.querySelector('#lesson-do').textContent.startsWith('Reconnect')");
     browser.click("#lesson-do");
-    browser.wait_until(&format!("{learned}.startsWith('The quorum is back')"));
+    browser.wait_until(&format!("{LEARNED}.startsWith('The quorum is back')"));
     cluster.type_in("cli get demo");
     cluster.line_that_begins("1");
     assert_eq!(browser.take_log(), Vec::<Value>::new());
+}
+
+/// On an overloaded machine, the leader can step down before the exercise's write arrives.
+#[test]
+#[ignore = "needs chromedriver"]
+fn an_exercise_continues_if_its_write_comes_too_late() {
+    let browser = Browser::start();
+    let folder = tempfile::tempdir().unwrap();
+    let (_cluster, address) = start(&folder, &[]);
+    browser.open(&address);
+    browser.wait_until("!!leader() && connected().length === 3");
+    browser.click("#lesson-next");
+    browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
+
+    // The page sends its other commands, but not the write.
+    browser.evaluate(
+        "(send => { \
+            command = (...lines) => send(...lines.filter(line => !line.startsWith('put'))) \
+         })(command)",
+    );
+    browser.click("#lesson-do");
+    browser.wait_until(&format!("{LEARNED}.includes('before the write arrived')"));
+
+    browser.click("#lesson-do");
+    browser.wait_until(&format!("{LEARNED}.startsWith('The quorum is back')"));
 }
 
 /// A client for the cluster whose page is open.
@@ -256,7 +283,7 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
     browser.click("#lesson-do");
     // The isolated leader has an entry that the others do not have. They elect another leader.
-    browser.wait_until("document.querySelector('#lesson-learned').textContent.startsWith('Node ')");
+    browser.wait_until(&format!("{LEARNED}.startsWith('Node ')"));
     wait_for_story("demo = 2 is committed");
     browser.wait_until(
         "[...document.querySelectorAll('#rows .entry:not(.committed) span')].some(key => key.textContent === 'demo')",
@@ -271,9 +298,7 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     }
     browser.wait_until("document.querySelector('#lesson-do').textContent.startsWith('Reconnect')");
     browser.click("#lesson-do");
-    browser.wait_until(
-        "document.querySelector('#lesson-learned').textContent.startsWith('It is gone')",
-    );
+    browser.wait_until(&format!("{LEARNED}.startsWith('It is gone')"));
     // The isolated leader may also have appended the test write of a health check.
     wait_for_story("never committed: the leader has another log");
     assert_eq!(browser.take_log(), Vec::<Value>::new());

@@ -259,6 +259,7 @@ function tellEntry({ at, index, text }) {
 const followers = () => connected().filter(node => node !== leader()).map(node => node.id);
 const newLeader = then => leader()?.term > then.term;
 const hollow = node => node.last > node.commit;
+const hasSteppedDown = node => ["follower", "candidate"].includes(node.role);
 
 // A step has a text, a button with its commands, a condition that ends it, and an explanation.
 // `then` is the cluster as it was when the exercise began. Each text is one long line, which is
@@ -282,8 +283,10 @@ const LESSONS = [
     text: then => `A write is a new entry in the log. It is committed once a majority of the nodes stores it: ${majority()} of ${nodes.size}. Such a majority is called a quorum. Isolate nodes until no quorum is left, and write a key. Watch the log below.`,
     button: then => `Isolate ${named(then.most)}, and write`,
     lines: then => [...then.most.map(id => `isolate ${id}`), writeKey()],
-    done: then => connected().every(hollow),
-    learned: then => `The new box is hollow: only ${named(connected().map(node => node.id))} can store the write, and that is not a quorum. So it is not committed, and the client gets no answer. Soon node ${then.leader} stops leading, because it cannot reach a quorum.`,
+    done: then => connected().every(hollow) || hasSteppedDown(nodes.get(then.leader)),
+    learned: then => !hollow(nodes.get(then.leader))
+      ? `Node ${then.leader} stopped leading before the write arrived, because it could not reach a quorum. Without a leader, the write enters no log, and the client gets no answer.`
+      : `The new box is hollow: only ${named(connected().map(node => node.id))} can store the write, and that is not a quorum. So it is not committed, and the client gets no answer. Soon node ${then.leader} stops leading, because it cannot reach a quorum.`,
   }, {
     text: () => "Why a majority? Two majorities always have a node in common. So the parts of a partitioned cluster can never commit different entries.",
     button: () => "Reconnect all nodes",
@@ -291,7 +294,7 @@ const LESSONS = [
     done: then => leader()?.commit > then.last && !unanswered.size,
     learned: then => termAt(leader(), then.last + 1) === then.term
       ? `The quorum is back. Node ${leader().id} leads and still had the entry in its log. Now the write is committed, and the client has its answer.`
-      : `The quorum is back. It elected node ${leader().id}, which did not have the entry, so the entry was replaced. The client had no answer yet and repeated its write. Now the write is committed.`,
+      : `The quorum is back. It elected node ${leader().id}, which did not have the write, and whose entries replace those that differ. The client had no answer yet and repeated its write. Now the write is committed.`,
   }],
   ["An entry that is never committed", {
     text: then => `Now isolate only the leader, node ${then.leader}, and write a key to it. The others are still a quorum.`,
