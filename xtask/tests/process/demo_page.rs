@@ -135,26 +135,33 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
 /// On an overloaded machine, the leader can step down before the exercise's write arrives.
 #[test]
 #[ignore = "needs chromedriver"]
-fn an_exercise_continues_if_its_write_comes_too_late() {
+fn an_exercise_starts_over_if_its_write_comes_too_late() {
     let browser = Browser::start();
     let folder = tempfile::tempdir().unwrap();
     let (_cluster, address) = start(&folder, &[]);
     browser.open(&address);
     browser.wait_until("!!leader() && connected().length === 3");
-    browser.click("#lesson-next");
-    browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
 
-    // The page sends its other commands, but not the write.
+    // The page sends its other commands, but no write.
     browser.evaluate(
         "(send => { \
             command = (...lines) => send(...lines.filter(line => !line.startsWith('put'))) \
          })(command)",
     );
-    browser.click("#lesson-do");
-    browser.wait_until(&format!("{LEARNED}.includes('before the write arrived')"));
 
-    browser.click("#lesson-do");
-    browser.wait_until(&format!("{LEARNED}.startsWith('The quorum is back')"));
+    let button = "document.querySelector('#lesson-do').textContent";
+    // The second and the third exercise write to a leader without a quorum.
+    for _ in 2..=3 {
+        browser.click("#lesson-next");
+        browser.wait_until(&format!("{button}.endsWith('and write')"));
+        browser.click("#lesson-do");
+        browser.wait_until(&format!("{LEARNED}.startsWith('The write came too late')"));
+
+        browser.wait_until(&format!("{button} === 'Repair everything'"));
+        browser.click("#lesson-do");
+        browser.wait_until(&format!("{button}.endsWith('and write')"));
+    }
+    assert_eq!(browser.take_log(), Vec::<Value>::new());
 }
 
 /// A client for the cluster whose page is open.

@@ -259,12 +259,24 @@ function tellEntry({ at, index, text }) {
 const followers = () => connected().filter(node => node !== leader()).map(node => node.id);
 const newLeader = then => leader()?.term > then.term;
 const hollow = node => node.last > node.commit;
-const hasSteppedDown = node => ["follower", "candidate"].includes(node.role);
+
+/** Whether a node has the exercise's write from the old leader. A health check adds entries too. */
+function hasWrite(node, then) {
+  const writes = [...entries.values()].filter(({ index, term, label }) => label === "demo" && index > then.last && term === then.term);
+  return writes.some(({ index, term }) => termAt(node, index) === term);
+}
+
+/** On an overloaded machine, the old leader can step down before the write arrives. */
+function isWriteLate(then) {
+  const node = nodes.get(then.leader);
+  return ["follower", "candidate"].includes(node.role) && !hasWrite(node, then);
+}
 
 // A step has a text, a button with its commands, a condition that ends it, and an explanation.
-// `then` is the cluster as it was when the exercise began. Each text is one long line, which is
-// easier to read and to change. The page shows an explanation together with the text of the next
-// step: 350 characters fit without scrolling.
+// With `needsWrite`, the exercise starts over if its write is late. `then` is the cluster as it was
+// when the exercise began. Each text is one long line, which is easier to read and to change. The
+// page shows an explanation together with the text of the next step: 350 characters fit without
+// scrolling.
 const LESSONS = [
   ["The leader fails", {
     text: then => `Node ${then.leader} leads: it sends heartbeats to the others. The ring around a node is its election timer, and each heartbeat refills it. What happens when no more heartbeats come?`,
@@ -283,24 +295,24 @@ const LESSONS = [
     text: then => `A write is a new entry in the log. It is committed once a majority of the nodes stores it: ${majority()} of ${nodes.size}. Such a majority is called a quorum. Isolate nodes until no quorum is left, and write a key. Watch the log below.`,
     button: then => `Isolate ${named(then.most)}, and write`,
     lines: then => [...then.most.map(id => `isolate ${id}`), writeKey()],
-    done: then => connected().every(hollow) || hasSteppedDown(nodes.get(then.leader)),
-    learned: then => !hollow(nodes.get(then.leader))
-      ? `Node ${then.leader} stopped leading before the write arrived, because it could not reach a quorum. Without a leader, the write enters no log, and the client gets no answer.`
-      : `The new box is hollow: only ${named(connected().map(node => node.id))} can store the write, and that is not a quorum. So it is not committed, and the client gets no answer. Soon node ${then.leader} stops leading, because it cannot reach a quorum.`,
+    needsWrite: true,
+    done: then => connected().every(node => hasWrite(node, then)),
+    learned: then => `The new box is hollow: only ${named(connected().map(node => node.id))} can store the write, and that is not a quorum. So it is not committed, and the client gets no answer. Soon node ${then.leader} stops leading, because it cannot reach a quorum.`,
   }, {
     text: () => "Why a majority? Two majorities always have a node in common. So the parts of a partitioned cluster can never commit different entries.",
     button: () => "Reconnect all nodes",
     lines: () => ["heal"],
     done: then => leader()?.commit > then.last && !unanswered.size,
-    learned: then => termAt(leader(), then.last + 1) === then.term
+    learned: then => hasWrite(leader(), then)
       ? `The quorum is back. Node ${leader().id} leads and still had the entry in its log. Now the write is committed, and the client has its answer.`
-      : `The quorum is back. It elected node ${leader().id}, which did not have the write, and whose entries replace those that differ. The client had no answer yet and repeated its write. Now the write is committed.`,
+      : `The quorum is back. It elected node ${leader().id}, which did not have the entry, so the entry was replaced. The client had no answer yet and repeated its write. Now the write is committed.`,
   }],
   ["An entry that is never committed", {
     text: then => `Now isolate only the leader, node ${then.leader}, and write a key to it. The others are still a quorum.`,
     button: then => `Isolate node ${then.leader}, and write`,
     lines: then => [`isolate ${then.leader}`, writeKey()],
-    done: newLeader,
+    needsWrite: true,
+    done: then => newLeader(then) && hasWrite(nodes.get(then.leader), then),
     learned: then => `Node ${then.leader} has a hollow entry of term ${then.term}. The others elected node ${leader().id} in term ${leader().term}, and the client repeats its write there.`,
   }, {
     text: then => `Two logs differ now. What will become of the hollow entry when node ${then.leader} is back?`,
@@ -334,8 +346,8 @@ const LESSONS = [
 /** `running` is when the button was clicked, or 0. `learned` explains the step before this one. */
 const lesson = { number: 0, step: 0, then: undefined, running: 0, learned: "" };
 
-function openLesson(number) {
-  Object.assign(lesson, { number, step: 0, then: undefined, running: 0, learned: "" });
+function openLesson(number, learned = "") {
+  Object.assign(lesson, { number, step: 0, then: undefined, running: 0, learned });
   drawLesson();
 }
 
@@ -348,6 +360,9 @@ function clusterNow() {
 function drawLesson() {
   const [title, ...steps] = LESSONS[lesson.number];
   if (lesson.then && ![lesson.then.leader, lesson.then.follower].every(id => nodes.has(id))) openLesson(lesson.number);
+  if (lesson.running && steps[lesson.step].needsWrite && isWriteLate(lesson.then)) {
+    return openLesson(lesson.number, `The write came too late: node ${lesson.then.leader} had already stopped leading. Try again.`);
+  }
   if (lesson.running && steps[lesson.step].done(lesson.then)) {
     lesson.learned = steps[lesson.step].learned(lesson.then);
     lesson.running = 0;
