@@ -269,7 +269,9 @@ function hasWrite(node, then) {
 /** On an overloaded machine, the old leader can step down before the write arrives. */
 function isWriteLate(then) {
   const node = nodes.get(then.leader);
-  return ["follower", "candidate"].includes(node.role) && !hasWrite(node, then);
+  // The page learns what an entry contains only when the entry is durable.
+  const isLogKnown = node.last <= then.last || entryAt(node.last, termAt(node, node.last));
+  return ["follower", "candidate"].includes(node.role) && isLogKnown && !hasWrite(node, then);
 }
 
 // A step has a text, a button with its commands, a condition that ends it, and an explanation.
@@ -312,7 +314,7 @@ const LESSONS = [
     button: then => `Isolate node ${then.leader}, and write`,
     lines: then => [`isolate ${then.leader}`, writeKey()],
     needsWrite: true,
-    done: then => newLeader(then) && hasWrite(nodes.get(then.leader), then),
+    done: then => newLeader(then) && hollow(nodes.get(then.leader)),
     learned: then => `Node ${then.leader} has a hollow entry of term ${then.term}. The others elected node ${leader().id} in term ${leader().term}, and the client repeats its write there.`,
   }, {
     text: then => `Two logs differ now. What will become of the hollow entry when node ${then.leader} is back?`,
@@ -374,6 +376,7 @@ function drawLesson() {
   if (nodes.size < 3) text = "The exercises need three nodes: cargo xtask cluster --nodes 3";
   else if (!lesson.then && broken().length) [text, button] = ["First, all nodes have to work.", "Repair everything"];
   else if (!then) text = "There is no leader yet.";
+  else if (!lesson.then && step.needsWrite && unanswered.size) text = "An earlier write has no answer yet.";
   else if (step) [text, button] = [step.text(then), lesson.running ? "Watch …" : step.button(then)];
 
   write(byId("lesson-title"), `Exercise ${lesson.number + 1} of ${LESSONS.length}: ${title}`);
@@ -392,9 +395,10 @@ function runLesson() {
   if (!lesson.then && broken().length) return repair();
   lesson.then ??= clusterNow();
   const step = LESSONS[lesson.number][lesson.step + 1];
+  const lines = step.lines(lesson.then);
   lesson.running = Date.now();
   drawLesson();
-  return command(...step.lines(lesson.then));
+  return command(...lines);
 }
 
 // ---------------------------------------------------------------------------- The picture
