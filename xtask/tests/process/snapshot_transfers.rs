@@ -54,6 +54,20 @@ fn count_logged(cluster: &mut TestCluster, id: u8, words: &str) -> usize {
     lines.iter().filter(|line| line.contains(words)).count()
 }
 
+/// Asserts that a node has not campaigned since it first heard a leader after its last start.
+/// Before that, it may: a starting node waits only two heartbeat intervals for a leader.
+fn assert_no_campaign_since_first_heartbeat(cluster: &mut TestCluster, id: u8) {
+    let lines = cluster.node(id).unwrap().journal.lines();
+    let start = lines.iter().rposition(|line| line.contains("node started"));
+    let since_start = &lines[start.expect("the node has started")..];
+
+    let follows = |line: &String| line.contains(r#"role="follower" leader="n"#);
+    let first_heartbeat = since_start.iter().position(follows);
+    for line in &since_start[first_heartbeat.expect("the node has heard a leader")..] {
+        assert!(!line.contains("candidate\""), "{line}");
+    }
+}
+
 /// Waits until a node has received this number of bytes.
 fn wait_for_received_bytes(cluster: &TestCluster, to: u8, more_bytes: u64) {
     let target_bytes = cluster.network().bytes_forwarded_to(to) + more_bytes;
@@ -110,8 +124,6 @@ fn interrupted_snapshot_transfer_resumes() {
 fn a_slow_transfer_delays_no_heartbeat() {
     let (mut cluster, away) = cluster_with_lagging_follower();
     let term = cluster.term();
-    // It may have been a candidate in the first election.
-    let campaigns = count_logged(&mut cluster, away, "candidate\"");
     cluster.network().throttle(away, Some(1 << 20));
     let begun = Instant::now();
     cluster.start(away).unwrap();
@@ -124,7 +136,7 @@ fn a_slow_transfer_delays_no_heartbeat() {
     writers.check(&cluster.client()).unwrap();
     assert!(count_logged(&mut cluster, away, "snapshot received") > 0);
     assert_eq!(cluster.term(), term, "somebody was elected");
-    assert_eq!(count_logged(&mut cluster, away, "candidate\""), campaigns);
+    assert_no_campaign_since_first_heartbeat(&mut cluster, away);
     cluster.network().throttle(away, None);
     cluster.assert_states_equal();
 }
