@@ -160,8 +160,10 @@ fn start_driver(port: u16) -> Process {
 impl Drop for Browser {
     fn drop(&mut self) {
         // The driver closes the browser at the end of the session, but not if it is killed.
-        if !self.session.is_empty() && !std::thread::panicking() {
-            self.send_command("DELETE", "", &Value::Null);
+        if !self.session.is_empty() {
+            // A test may be panicking already, so ignore an error.
+            let path = format!("/session{}", self.session);
+            let _ = self.http.send("DELETE", &path, b"");
         }
     }
 }
