@@ -21,6 +21,9 @@ const EVENT_LINES: &str =
 /// An expression for the explanation of an exercise's last step.
 const LEARNED: &str = "document.querySelector('#lesson-learned').textContent";
 
+/// An expression for the text on an exercise's button.
+const BUTTON: &str = "document.querySelector('#lesson-do').textContent";
+
 const TRANSACTION: &str = r#"{
     "if": [{"key": "a", "exists": false}],
     "then": [{"put": "a", "value": "1"}, {"txn": {"then": [{"delete": "b"}]}}]
@@ -102,6 +105,32 @@ fn page_rejects_commands_without_its_token_or_origin() {
     assert_ne!(killed.strip_prefix("killed "), leads.strip_suffix(" leads"));
 }
 
+/// Runs the step of an exercise that takes the leader's quorum away and writes. Returns whether the
+/// write arrived before the leader stepped down. If not, it repairs the cluster for another try.
+fn try_write_without_quorum(browser: &Browser) -> bool {
+    browser.wait_until(&format!("{BUTTON}.endsWith('and write')"));
+    browser.click("#lesson-do");
+    browser.wait_until("!lesson.running");
+
+    let is_late = format!("{LEARNED}.startsWith('The write came too late')");
+    if browser.evaluate(&is_late) == false {
+        return true;
+    }
+
+    browser.wait_until(&format!("{BUTTON} === 'Repair everything'"));
+    browser.click("#lesson-do");
+    false
+}
+
+/// Repeats that step as the page advises, because a write can be late on an overloaded machine.
+/// Returns the value of the write that was in time.
+fn write_without_quorum(browser: &Browser) -> u64 {
+    let was_in_time = (0..3).any(|_| try_write_without_quorum(browser));
+    assert!(was_in_time, "three writes came too late");
+
+    browser.evaluate("written").as_u64().unwrap()
+}
+
 #[test]
 #[ignore = "runs alone; needs chromedriver"]
 fn an_exercise_shows_a_write_that_waits_for_a_majority() {
@@ -119,16 +148,15 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
         Ok(())
     });
     browser.click("#lesson-next");
-    browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
-    browser.click("#lesson-do");
+    let value = write_without_quorum(&browser);
     browser.wait_until(&format!("{LEARNED}.startsWith('The new box is hollow')"));
     // The exercise continues after a reload.
     browser.evaluate("location.reload()");
-    browser.wait_until("document.querySelector('#lesson-do').textContent.startsWith('Reconnect')");
+    browser.wait_until(&format!("{BUTTON}.startsWith('Reconnect')"));
     browser.click("#lesson-do");
     browser.wait_until(&format!("{LEARNED}.startsWith('The quorum is back')"));
     cluster.type_in("cli get demo");
-    cluster.line_that_begins("1");
+    cluster.line_that_begins(&value.to_string());
     assert_eq!(browser.take_log(), Vec::<Value>::new());
 }
 
@@ -149,18 +177,19 @@ fn an_exercise_starts_over_if_its_write_comes_too_late() {
          })(command)",
     );
 
-    let button = "document.querySelector('#lesson-do').textContent";
     // The second and the third exercise write to a leader without a quorum.
-    for _ in 2..=3 {
+    for exercise in 2..=3 {
         browser.click("#lesson-next");
-        browser.wait_until(&format!("{button}.endsWith('and write')"));
-        browser.click("#lesson-do");
-        browser.wait_until(&format!("{LEARNED}.startsWith('The write came too late')"));
-
-        browser.wait_until(&format!("{button} === 'Repair everything'"));
-        browser.click("#lesson-do");
-        browser.wait_until(&format!("{button}.endsWith('and write')"));
+        let was_in_time = try_write_without_quorum(&browser);
+        assert!(!was_in_time, "exercise {exercise} went on without a write");
+        browser.wait_until(&format!("{BUTTON}.endsWith('and write')"));
     }
+
+    // The client repeats a late write. The next try waits for it, so as not to confuse the two.
+    browser.evaluate("tellWrite({at: Date.now(), write: 'asked', key: 'demo', value: '2'})");
+    browser.wait_until(&format!("{BUTTON} === ''"));
+    browser.evaluate("tellWrite({at: Date.now(), write: 'done', key: 'demo', value: '2'})");
+    browser.wait_until(&format!("{BUTTON}.endsWith('and write')"));
     assert_eq!(browser.take_log(), Vec::<Value>::new());
 }
 
@@ -287,11 +316,10 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     wait_for_listed_entry(&browser, r#"put "hello""#);
     browser.click("#lesson-next");
     browser.click("#lesson-next");
-    browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
-    browser.click("#lesson-do");
+    let value = write_without_quorum(&browser);
     // The isolated leader has an entry that the others do not have. They elect another leader.
     browser.wait_until(&format!("{LEARNED}.startsWith('Node ')"));
-    wait_for_story("demo = 2 is committed");
+    wait_for_story(&format!("demo = {value} is committed"));
     browser.wait_until(
         "[...document.querySelectorAll('#rows .entry:not(.committed) span')].some(key => key.textContent === 'demo')",
     );
@@ -303,7 +331,7 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
             save_picture(&browser, theme);
         }
     }
-    browser.wait_until("document.querySelector('#lesson-do').textContent.startsWith('Reconnect')");
+    browser.wait_until(&format!("{BUTTON}.startsWith('Reconnect')"));
     browser.click("#lesson-do");
     browser.wait_until(&format!("{LEARNED}.startsWith('It is gone')"));
     // The isolated leader may also have appended the test write of a health check.
