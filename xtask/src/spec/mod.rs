@@ -63,7 +63,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 /// Checks the traces of a number of seeds.
 pub(crate) fn check_traces(first: u64, seeds: u64) -> Result<()> {
-    traces::check(&Tlc::find()?, first, seeds)
+    traces::check(&Tlc::find()?.for_long_traces(), first, seeds)
 }
 
 /// Runs the checks that take seconds.

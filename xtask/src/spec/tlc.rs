@@ -48,6 +48,13 @@ impl Tlc {
         self
     }
 
+    /// Raises the limit of Java's heap, which a trace of 20,000 lines would fill.
+    pub(super) fn for_long_traces(mut self) -> Tlc {
+        // Java uses the last of these options.
+        self.java_options.push("-Xmx3g");
+        self
+    }
+
     /// Creates a folder with a copy of the specification. It stays until the next check with this
     /// name, so that a person can look at it.
     pub(super) fn folder(name: &str) -> Result<PathBuf> {
