@@ -52,7 +52,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
     if names.is_empty() {
         traces::check_acceptance_and_rejection(&tlc, &traces::MUTANTS)?;
-        traces::check(&tlc, 1, SEEDS)?;
+        check_traces(1, SEEDS)?;
     } else {
         models.retain(|name, _| names.contains(name));
     }
