@@ -110,25 +110,33 @@ fn page_rejects_commands_without_its_token_or_origin() {
 fn try_write_without_quorum(browser: &Browser) -> bool {
     browser.wait_until(&format!("{BUTTON}.endsWith('and write')"));
     browser.click("#lesson-do");
-    browser.wait_until("!lesson.running");
-
-    let is_late = format!("{LEARNED}.startsWith('The write came too late')");
-    if browser.evaluate(&is_late) == false {
+    // The exercise either continues with its next step, or starts over.
+    browser.wait_until("lesson.step === 1 || !lesson.then");
+    if browser.evaluate("lesson.step") == 1 {
         return true;
     }
 
+    browser.wait_until(&format!("{LEARNED}.startsWith('The write came too late')"));
     browser.wait_until(&format!("{BUTTON} === 'Repair everything'"));
     browser.click("#lesson-do");
     false
 }
 
 /// Repeats that step as the page advises, because a write can be late on an overloaded machine.
-/// Returns the value of the write that was in time.
-fn write_without_quorum(browser: &Browser) -> u64 {
-    let was_in_time = (0..3).any(|_| try_write_without_quorum(browser));
-    assert!(was_in_time, "three writes came too late");
+/// The page writes the values 1, 2, 3 and so on. Returns the value that was in time.
+fn write_without_quorum(browser: &Browser, first_value: u64) -> u64 {
+    let writes_in_log = "[...entries.values()].filter(({ label, index, term }) => \
+                         label === 'demo' && termAt(leader(), index) === term).length";
 
-    browser.evaluate("written").as_u64().unwrap()
+    for value in first_value..first_value + 3 {
+        // A test clicks so fast that the page may not show the previous write yet.
+        browser.wait_until(&format!("!!leader() && {writes_in_log} >= {value} - 1"));
+        if try_write_without_quorum(browser) {
+            return value;
+        }
+        println!("the write of {value} came too late");
+    }
+    panic!("three writes came too late");
 }
 
 #[test]
@@ -148,7 +156,7 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
         Ok(())
     });
     browser.click("#lesson-next");
-    let value = write_without_quorum(&browser);
+    let value = write_without_quorum(&browser, 1);
     browser.wait_until(&format!("{LEARNED}.startsWith('The new box is hollow')"));
     // The exercise continues after a reload.
     browser.evaluate("location.reload()");
@@ -185,9 +193,24 @@ fn an_exercise_starts_over_if_its_write_comes_too_late() {
         browser.wait_until(&format!("{BUTTON}.endsWith('and write')"));
     }
 
-    // The client repeats a late write. The next try waits for it, so as not to confuse the two.
+    // An uncommitted entry of a health check does not count as the third exercise's write. Fake an
+    // old leader that has one.
+    browser.wait_until(
+        "!!leader() && (() => { \
+            const old = all().find(node => node !== leader()); \
+            const then = { leader: old.id, term: leader().term - 1, last: old.last }; \
+            old.last += 1; \
+            const isDone = LESSONS[2][1].done(then); \
+            old.last -= 1; \
+            return !isDone; \
+         })()",
+    );
+
+    // An exercise does not begin while a write has no answer. Fake the feed's events for one.
     browser.evaluate("tellWrite({at: Date.now(), write: 'asked', key: 'demo', value: '2'})");
-    browser.wait_until(&format!("{BUTTON} === ''"));
+    browser.wait_until(&format!(
+        "{BUTTON} === '' && document.body.innerText.includes('An earlier write has no answer')"
+    ));
     browser.evaluate("tellWrite({at: Date.now(), write: 'done', key: 'demo', value: '2'})");
     browser.wait_until(&format!("{BUTTON}.endsWith('and write')"));
     assert_eq!(browser.take_log(), Vec::<Value>::new());
@@ -316,7 +339,7 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     wait_for_listed_entry(&browser, r#"put "hello""#);
     browser.click("#lesson-next");
     browser.click("#lesson-next");
-    let value = write_without_quorum(&browser);
+    let value = write_without_quorum(&browser, 2);
     // The isolated leader has an entry that the others do not have. They elect another leader.
     browser.wait_until(&format!("{LEARNED}.startsWith('Node ')"));
     wait_for_story(&format!("demo = {value} is committed"));

@@ -314,7 +314,7 @@ const LESSONS = [
     button: then => `Isolate node ${then.leader}, and write`,
     lines: then => [`isolate ${then.leader}`, writeKey()],
     needsWrite: true,
-    done: then => newLeader(then) && hollow(nodes.get(then.leader)),
+    done: then => newLeader(then) && hasWrite(nodes.get(then.leader), then),
     learned: then => `Node ${then.leader} has a hollow entry of term ${then.term}. The others elected node ${leader().id} in term ${leader().term}, and the client repeats its write there.`,
   }, {
     text: then => `Two logs differ now. What will become of the hollow entry when node ${then.leader} is back?`,
