@@ -123,7 +123,8 @@ fn try_write_without_quorum(browser: &Browser) -> bool {
 }
 
 /// Repeats that step as the page advises, because a write can be late on an overloaded machine.
-/// The page writes the values 1, 2, 3 and so on. Returns the value that was in time.
+/// The page writes the values 1, 2, 3 and so on, and `first_value` is its next one. Returns the
+/// value that was in time.
 fn write_without_quorum(browser: &Browser, first_value: u64) -> u64 {
     let writes_in_log = "[...entries.values()].filter(({ label, index, term }) => \
                          label === 'demo' && termAt(leader(), index) === term).length";
@@ -168,6 +169,28 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     assert_eq!(browser.take_log(), Vec::<Value>::new());
 }
 
+/// Asks the page about a faked cluster: node 2 leads in term 2. Node 1 was the leader of term 1,
+/// now has this role, and has one uncommitted entry.
+fn is_first_step_of_third_exercise_done(browser: &Browser, role: &str) -> bool {
+    let script = format!(
+        "(() => {{
+            const real = all();
+            const [old, current] = [nodes.get(1), nodes.get(2)];
+            nodes.clear();
+            nodes.set(1, {{ ...old, role: '{role}', term: 1, commit: 5, last: 6, isolated: true }});
+            nodes.set(2, {{ ...current, role: 'leader', term: 2 }});
+
+            const [_title, firstStep] = LESSONS[2];
+            const isDone = firstStep.done({{ leader: 1, term: 1, last: 5 }});
+
+            nodes.clear();
+            for (const node of real) nodes.set(node.id, node);
+            return isDone;
+        }})()"
+    );
+    browser.evaluate(&script) == true
+}
+
 /// On an overloaded machine, the leader can step down before the exercise's write arrives.
 #[test]
 #[ignore = "needs chromedriver"]
@@ -193,18 +216,10 @@ fn an_exercise_starts_over_if_its_write_comes_too_late() {
         browser.wait_until(&format!("{BUTTON}.endsWith('and write')"));
     }
 
-    // An uncommitted entry of a health check does not count as the third exercise's write. Fake an
-    // old leader that has one.
-    browser.wait_until(
-        "!!leader() && (() => { \
-            const old = all().find(node => node !== leader()); \
-            const then = { leader: old.id, term: leader().term - 1, last: old.last }; \
-            old.last += 1; \
-            const isDone = LESSONS[2][1].done(then); \
-            old.last -= 1; \
-            return !isDone; \
-         })()",
-    );
+    // The page may not know what an old leader's uncommitted entry contains. The third exercise
+    // waits for its write only while that node leads.
+    assert!(!is_first_step_of_third_exercise_done(&browser, "leader"));
+    assert!(is_first_step_of_third_exercise_done(&browser, "follower"));
 
     // An exercise does not begin while a write has no answer. Fake the feed's events for one.
     browser.evaluate("tellWrite({at: Date.now(), write: 'asked', key: 'demo', value: '2'})");

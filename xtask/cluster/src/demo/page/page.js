@@ -266,6 +266,12 @@ function hasWrite(node, then) {
   return writes.some(({ index, term }) => termAt(node, index) === term);
 }
 
+/** Whether the old leader still accepts writes, and does not have the exercise's write yet. */
+function canWriteStillArrive(then) {
+  const node = nodes.get(then.leader);
+  return node.role === "leader" && !hasWrite(node, then);
+}
+
 /** On an overloaded machine, the old leader can step down before the write arrives. */
 function isWriteLate(then) {
   const node = nodes.get(then.leader);
@@ -314,7 +320,7 @@ const LESSONS = [
     button: then => `Isolate node ${then.leader}, and write`,
     lines: then => [`isolate ${then.leader}`, writeKey()],
     needsWrite: true,
-    done: then => newLeader(then) && hasWrite(nodes.get(then.leader), then),
+    done: then => newLeader(then) && hollow(nodes.get(then.leader)) && !canWriteStillArrive(then),
     learned: then => `Node ${then.leader} has a hollow entry of term ${then.term}. The others elected node ${leader().id} in term ${leader().term}, and the client repeats its write there.`,
   }, {
     text: then => `Two logs differ now. What will become of the hollow entry when node ${then.leader} is back?`,
