@@ -138,25 +138,6 @@ fn diff_compares_two_revisions() {
 }
 
 #[test]
-fn diff_with_a_file_suggests_a_dry_run_of_a_sync() {
-    let env = env_with_mistaken_writes();
-    let export = cli(&env, "export --prefix app/").stdout;
-
-    let rejected = cli(&env, "diff --prefix app/ --file app.jsonl");
-    rejected.assert_fails_with(2);
-    let suggested = rejected.stderr.split('`').nth(1).unwrap();
-    let line = suggested.replace("FILE", "-").replace("PREFIX", "app/");
-    let compare = || env.run_with_input(&mut env.cli_command(&split_words(&line)), &export);
-    compare().assert_prints("nothing to change\n");
-
-    cli(&env, "put app/a 7").assert_exit_code(0);
-    assert_eq!(
-        compare().assert_exit_code(4).stdout,
-        "change\tapp/a\nwould change 1 key\n"
-    );
-}
-
-#[test]
 fn a_revert_without_changes_hints_at_a_wrong_revision_or_prefix() {
     let env = env_with_mistaken_writes();
 

@@ -1,5 +1,4 @@
-//! Compatibility with the clients, nodes and files of a simulated next release. Clients and nodes
-//! of 0.1.0 are rejected.
+//! Compatibility with the clients, nodes and files of a simulated next release.
 
 use std::path::Path;
 
@@ -13,7 +12,7 @@ use raft_kv_api::{
 use raft_kv_service::{KvService, StoreConfig};
 use raft_kv_state::backup::{Backup, BackupError, BackupState};
 use raft_kv_state::{Settings, Store};
-use raft_net_tcp::{ConnectError, Dial, Link, Local, ProcessIdentity, Role, Versions};
+use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role, Versions};
 use raft_node_machine::{SessionSettings, Sessions};
 use raft_node_replica::Backend;
 use raft_node_runtime::Handle;
@@ -24,26 +23,16 @@ use crate::serve_clients::{response, send};
 
 const NEXT_CLUSTER_VERSION: u16 = CLUSTER_VERSION_MAX + 1;
 
-/// The protocol versions that release 0.1.0 offers.
-const VERSIONS_OF_0_1_0: Versions = Versions { min: 2, max: 2 };
-
-/// The protocol versions that releases 0.2.0 and 0.3.0 offer.
-const VERSIONS_OF_0_3_0: Versions = Versions { min: 2, max: 3 };
-
 const NEXT_VERSIONS: Versions = Versions {
     max: wire::PROTOCOL_VERSIONS.max + 1,
     ..wire::PROTOCOL_VERSIONS
 };
 
-/// Connects as a client or a node that supports these protocol versions.
-async fn connect(
-    config: &NodeConfig,
-    role: Role,
-    versions: Versions,
-) -> Result<Link, ConnectError> {
-    let local = move || Local::new(versions, ProcessIdentity::default());
-    let dial = Dial::new(network_with_long_timeouts(), role, local);
-    dial.connect(&config.listen).await
+/// Connects as a client of the next release.
+async fn connect(config: &NodeConfig) -> Link {
+    let local = || Local::new(NEXT_VERSIONS, ProcessIdentity::default());
+    let dial = Dial::new(network_with_long_timeouts(), Role::Client, local);
+    dial.connect(&config.listen).await.unwrap()
 }
 
 async fn status(link: &mut Link) -> Box<NodeStatus> {
@@ -55,37 +44,16 @@ async fn status(link: &mut Link) -> Box<NodeStatus> {
 }
 
 #[tokio::test]
-async fn clients_of_the_previous_and_the_next_release_get_the_status() {
+async fn a_client_of_the_next_release_gets_the_status() {
     let home = tempfile::tempdir().unwrap();
     let config = configs(home.path(), 1).remove(0);
     let server = Server::start(ServerConfig::from(config.clone()))
         .await
         .unwrap();
 
-    for versions in [VERSIONS_OF_0_3_0, NEXT_VERSIONS] {
-        let mut link = connect(&config, Role::Client, versions).await.unwrap();
-        assert_eq!(link.version, 3);
-        assert!(status(&mut link).await.toolkit_version.is_some());
-    }
-    stop(&server).await;
-}
-
-#[tokio::test]
-async fn clients_and_nodes_of_release_0_1_0_are_told_to_upgrade() {
-    let home = tempfile::tempdir().unwrap();
-    let config = configs(home.path(), 1).remove(0);
-    let server = Server::start(ServerConfig::from(config.clone()))
-        .await
-        .unwrap();
-
-    for role in [Role::Client, Role::Peer, Role::PeerBulk] {
-        let refused = connect(&config, role, VERSIONS_OF_0_1_0).await;
-        let why = refused.unwrap_err().to_string();
-        assert!(
-            why.contains("no common protocol version") && why.contains("upgrade the older side"),
-            "{why}"
-        );
-    }
+    let mut link = connect(&config).await;
+    assert_eq!(link.version, 3);
+    assert_eq!(status(&mut link).await.id, 1);
     stop(&server).await;
 }
 
@@ -96,7 +64,7 @@ async fn the_error_for_an_unknown_command_names_its_cluster_version() {
     let server = Server::start(ServerConfig::from(config.clone()))
         .await
         .unwrap();
-    let mut link = connect(&config, Role::Client, NEXT_VERSIONS).await.unwrap();
+    let mut link = connect(&config).await;
 
     let mut rejection = async |command: Bytes| {
         let request = vec![Bytes::from_static(&[wire::VERSION, 0, 1]), command];

@@ -195,6 +195,17 @@ async fn a_wiped_node_does_not_start_and_the_others_continue() {
     nodes.stop_all().await;
 }
 
+/// What a node with this identity sends in a handshake.
+pub(crate) fn peer_hello(identity: ProcessIdentity) -> Local {
+    Local {
+        application: encode_node_info(&NodeInfo {
+            release: Release::new("new", CLUSTER_VERSION_MAX),
+            ..NodeInfo::default()
+        }),
+        ..Local::new(PROTOCOL_VERSIONS, identity)
+    }
+}
+
 /// Simulates node 2 with a new data directory, which completes handshakes and does nothing else.
 pub(crate) async fn fake_new_node_2(address: &str) -> Listener {
     let identity = ProcessIdentity {
@@ -203,14 +214,7 @@ pub(crate) async fn fake_new_node_2(address: &str) -> Listener {
         boot: 1,
         ..ProcessIdentity::default()
     };
-    let release = Release::new("new", CLUSTER_VERSION_MAX);
-    let local = move || Local {
-        application: encode_node_info(&NodeInfo {
-            release: release.clone(),
-            ..NodeInfo::default()
-        }),
-        ..Local::new(PROTOCOL_VERSIONS, identity)
-    };
+    let local = move || peer_hello(identity);
     let listener = Listener::bind(address, network_with_long_timeouts(), local, AdmitAll);
     listener.await.unwrap()
 }

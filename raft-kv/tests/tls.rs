@@ -28,6 +28,7 @@ use crate::node_harness::{
     network_with_long_timeouts, stop, wait_until, with_stable_leader, with_timeout,
 };
 use crate::process_harness::Processes;
+use crate::serve_cluster::peer_hello;
 
 /// Three nodes in this process, each with its own certificate.
 pub(crate) struct Nodes {
@@ -424,7 +425,7 @@ async fn flood_with_peer_connections(certificates: &Path, address: &str) -> Vec<
             incarnation,
             boot: 1,
         };
-        let local = move || Local::new(raft_kv_api::wire::PROTOCOL_VERSIONS, identity);
+        let local = move || peer_hello(identity);
         let dial =
             Dial::new(network_with_long_timeouts(), Role::Peer, local).transport(tls.clone());
         open.extend(with_timeout(dial.connect(address)).await);

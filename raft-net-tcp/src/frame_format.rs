@@ -126,7 +126,7 @@
 //! | 1 | no common version | our oldest u16, our newest u16 |
 //! | 2 | another cluster | our cluster, 16 bytes |
 //! | 3 | another node than expected | expected u64, actual u64 |
-//! | 4 | a higher boot of this node is connected (up to release 0.2.0) | that boot u64 |
+//! | 4 | a higher boot of this node is connected | that boot u64 |
 //! | 5 | too many connections of the role | role u8 |
 //! | 6 | the first frame was no valid HELLO | |
 //! | 7 | the handshake took too long | |

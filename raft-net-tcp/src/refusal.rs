@@ -36,7 +36,7 @@ pub enum Refusal {
         actual: u64,
     },
     /// The node is already connected with a higher boot number, so two copies of its data directory
-    /// are running. Only listeners up to release 0.2.0 send this by themselves.
+    /// are running. This crate never sends it by itself, but a [`Policy`](crate::Policy) may.
     StaleBoot {
         /// The boot number of the other process.
         seen: u64,

@@ -380,8 +380,7 @@ impl FrontEnd {
             format.response(match response.await {
                 Ok(response) => Ok((response, memory)),
                 // Report "catching up" if this node has accepted the sender's certificate, but the
-                // leader has not. This node has missed a change, such as its own removal from a
-                // cluster of 0.2.0.
+                // leader has not. This node has missed a change, such as its own removal.
                 Err(error) if error == INVALID_TOKEN && !has_token => Err(CATCHING_UP),
                 Err(error) => Err(error.with_advice(advisor)),
             })

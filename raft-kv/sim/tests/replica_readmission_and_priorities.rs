@@ -38,7 +38,7 @@ fn wipe(world: &mut World, node: u64) -> MemberId {
         ContactedNode {
             member,
             boot,
-            process: NodeProcess::new(member, boot, None),
+            process: NodeProcess::new(member, boot.0),
             release: replica.release().clone(),
             has_cluster: other != node,
         }

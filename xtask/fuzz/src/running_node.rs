@@ -121,12 +121,7 @@ pub(crate) async fn send<P: Protocol>(
         principal: user.into(),
         ..Command::register_session()
     });
-    let session = match request(wire::encode_request(
-        &register,
-        wire::ProtocolVersion::NEWEST,
-    ))
-    .await?
-    {
+    let session = match request(wire::encode_request(&register)).await? {
         Ok(Reply::Session(SessionReply::Registered { session })) => Some(session),
         _ => None,
     };

@@ -64,10 +64,6 @@ pub(super) fn build(root: &Path, mutants: &[Mutant]) -> Result<SimBinaries> {
 
 /// Updates the mutated copy of the source, and returns its path.
 pub(super) fn prepare(root: &Path, mutants: &[Mutant]) -> Result<PathBuf> {
-    // Up to 0.2.0, the copy was in this folder. While it exists, cargo takes the crates that it has
-    // compiled from there for up to date.
-    let _ = fs::remove_dir_all(root.join("target/bugs"));
-
     let copy = root.join("target/mutants");
     update(root, &copy, mutants)?;
     Ok(copy)

@@ -2,7 +2,7 @@
 //! the log.
 //!
 //! The file is overwritten in place and never synced, so it delays no command, and needs no free
-//! space. If it is missing or torn, the replay is not compared. Release 0.1.0 ignores it.
+//! space. If it is missing or torn, the replay is not compared.
 //!
 //! # Format
 //!

@@ -1,10 +1,6 @@
 //! The file `resolved-names`: the last DNS answers for the members' host names.
 //! `docs/reference/addresses.md` explains its use. A node also works without it.
 //!
-//! Release 0.3.0 keeps these answers in the file `addresses`, together with its last member list.
-//! That file must stay as it is: after a downgrade, 0.3.0 would take each entry of `cluster` that
-//! the file lacks for a move of that member.
-//!
 //! # Format
 //!
 //! The file is text. Its first line is the CRC-32C of the rest, as eight hexadecimal digits. Each

@@ -89,7 +89,7 @@
 //! | newtype struct | its content |
 //! | sequence, tuple, tuple struct | array; after tag 258 for a set or heap of the standard library |
 //! | map, struct | map; the key of a field is its name |
-//! | `HashMap` or `BTreeMap` in the state, from toolkit version 2 | map, after tag 259 |
+//! | `HashMap` or `BTreeMap` in the state | map, after tag 259; a state of toolkit version 1 may lack the tag |
 //! | unit variant; other variant | its name; a map from its name to its content |
 //!
 //! # Backups and restored states

@@ -13,7 +13,8 @@ use raft_node_protocol::wire::DecodeError;
 
 use crate::wire::{self, MemberContext, Metadata, NodeInfo};
 
-/// Decodes a peer's release and address from its handshake. If that fails, the release is unknown.
+/// Decodes a node's release and address from its handshake. If that fails, the release is unknown.
+/// Such a node may answer a probe, but is refused as a peer.
 pub fn node_info(hello: &raft_net_tcp::Hello) -> NodeInfo {
     let info = wire::decode_node_info(hello.application.clone());
     info.unwrap_or_else(|_| NodeInfo {

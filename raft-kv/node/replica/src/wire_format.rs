@@ -93,9 +93,8 @@
 //!
 //! # Ping message
 //!
-//! Each voter pings the other voters and the standbys, in frames of kind 5. Up to release 0.2.0, it
-//! did so only for standbys and readmissions. A message is the version, 1, and one of these in
-//! packed form. All numbers are `u64`:
+//! Each voter pings the other voters and the standbys, in frames of kind 5. A message is the
+//! version, 1, and one of these in packed form. All numbers are `u64`:
 //!
 //! | variant | | fields |
 //! |---|---|---|
@@ -129,15 +128,16 @@
 //! | 4 + *n* | 2 | length of the address, *m*; at most 1024 |
 //! | 6 + *n* | *m* | where other nodes reach it, `host:port` |
 //! | 6 + *n* + *m* | 1 | the newest toolkit version that it supports |
-//! | 7 + *n* + *m* | 8 | the process id, a random number for each start; missing up to release 0.2.0 |
+//! | 7 + *n* + *m* | 8 | the process id, a random number for each start |
 //!
 //! A later version begins with the same fields. A reader ignores everything after them, as in the
-//! handshake itself, because an older release may read it. A node that sends nothing, or nothing
-//! readable, supports version 1, as every release does.
+//! handshake itself, because an older release may read it. A peer that sends less is refused, with
+//! application code 8.
 //!
 //! The address is the advertised one, or else the one on which the node listens. If its host is
-//! `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Only releases up
-//! to 0.2.0 dial this address. `docs/reference/addresses.md` explains the process id.
+//! `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. The reader never
+//! dials this address. It uses it to report a node that has moved, and for its saved DNS answers.
+//! The process id tells a node from a copy of its data directory.
 //!
 //! A restored cluster retires its predecessor in the handshake too. It connects as a client, with
 //! the id of the old cluster and the blob `retire`. It rejects old nodes with application code 6.

@@ -10,7 +10,6 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Node, Values, assert_fails, values};
-use crate::helpers::wait_for_some;
 
 /// A map that keeps its insertion order, like the one in the crate indexmap.
 #[derive(Clone, Debug, Default)]
@@ -58,10 +57,9 @@ fn map<M: FromIterator<(u8, u8)>>() -> M {
     (0..20).map(|key| (key, key)).collect()
 }
 
-/// Returns the snapshot of a state after one command, encoded in the given toolkit version.
-fn snapshot<T: State>(command: &T::Command, toolkit_version: u8) -> Vec<u8> {
+/// Returns the snapshot of a state after one command.
+fn snapshot<T: State>(command: &T::Command) -> Vec<u8> {
     let mut machine = Machine::<T>::default();
-    machine.set_toolkit_version(toolkit_version);
     let command = Machine::<T>::encode_command(command).unwrap();
     machine.apply(LogId::new(1, 1), &command).unwrap();
 
@@ -81,7 +79,6 @@ async fn a_node_rejects_reading_a_stored_hash_map_as_an_index_map() {
         .start(1, Node::<HashMap<u8, u8>>::start)
         .await
         .unwrap();
-    wait_for_some(async || (old.status().await.unwrap().toolkit_version > 1).then_some(())).await;
     old.apply(map()).await.unwrap();
 
     assert_fails(
@@ -103,7 +100,7 @@ async fn a_node_rejects_reading_a_stored_hash_map_as_an_index_map() {
 
 #[test]
 fn reading_a_stored_set_as_a_list_is_rejected() {
-    let stored = snapshot::<Values<HashSet<u8>>>(&(0..20).collect(), 1);
+    let stored = snapshot::<Values<HashSet<u8>>>(&(0..20).collect());
     assert_fails(restore::<Values<Vec<u8>>>(&stored), ACCIDENTAL_ORDER_ERROR);
 }
 
@@ -126,23 +123,21 @@ fn a_conversion_may_pass_sets_and_maps_through_json() {
         }
     }
 
-    let stored = snapshot::<Values<Groups>>(&[("a".into(), [1, 2].into())].into(), 2);
+    let stored = snapshot::<Values<Groups>>(&[("a".into(), [1, 2].into())].into());
     restore::<ThroughJson>(&stored).unwrap();
 }
 
 #[test]
-fn only_toolkit_version_2_tags_maps_and_both_encodings_are_restored() {
+fn maps_are_stored_with_a_tag_and_restored_with_or_without_it() {
     type Nested = Values<BTreeSet<BTreeMap<u8, u8>>>;
-    for (version, mark) in [(1, &[][..]), (2, &[0xd9, 1, 3])] {
-        let stored = snapshot::<Nested>(&[[(5, 6)].into()].into(), version);
+    let start = &[1, 0, 1, 0, 0x9f, 0xd9, 1, 2, 0x9f][..];
+    let tag = &[0xd9, 1, 3];
+    let map = &[0xbf, 5, 6, 0xff, 0xff, 0xff];
 
-        let start = [1, 0, 1, 0, 0x9f, 0xd9, 1, 2, 0x9f];
-        assert_eq!(
-            stored,
-            [&start, mark, &[0xbf, 5, 6, 0xff, 0xff, 0xff]].concat()
-        );
-        restore::<Nested>(&stored).unwrap();
-    }
+    let stored = snapshot::<Nested>(&[[(5, 6)].into()].into());
+    assert_eq!(stored, [start, tag, map].concat());
+    restore::<Nested>(&stored).unwrap();
+    restore::<Nested>(&[start, map].concat()).unwrap();
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -180,7 +175,7 @@ impl<const SORTS: bool> State for Queued<SORTS> {
 
 #[test]
 fn converting_a_hash_map_to_an_ordered_map_requires_sorting() {
-    let stored = snapshot::<Workers>(&map(), 2);
+    let stored = snapshot::<Workers>(&map());
 
     assert_fails(restore::<Queued<false>>(&stored), "another state each time");
     restore::<Queued<true>>(&stored).unwrap();

@@ -90,13 +90,12 @@ impl<A: App> World<A> {
 
     /// Returns what a handshake with the node on this machine would show, if the node runs.
     fn contact(&self, host: usize) -> Option<ContactedNode> {
-        let machine = &self.hosts[host];
-        let replica = &machine.process.as_ref()?.replica;
+        let replica = &self.hosts[host].process.as_ref()?.replica;
         let identity = replica.identity();
         Some(ContactedNode {
             member: identity.member,
             boot: identity.boot,
-            process: NodeProcess::new(identity.member, identity.boot, Some(machine.epoch)),
+            process: NodeProcess::new(identity.member, self.process_id(host)),
             release: replica.release().clone(),
             has_cluster: replica.raft().is_some(),
         })

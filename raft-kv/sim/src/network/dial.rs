@@ -7,6 +7,7 @@ use raft_core::NodeId;
 use raft_kv_api::wire;
 use raft_net_tcp::advanced::Connection;
 use raft_net_tcp::{Local, ProcessIdentity, Role};
+use raft_node_replica::wire::{NodeInfo, encode_node_info};
 
 use crate::app::App;
 use crate::network::{Endpoint, Link, LinkEnd, LinkId, Packet, Path, Pipe, Side};
@@ -167,7 +168,10 @@ impl<A: App> World<A> {
                 Local::new(wire::PROTOCOL_VERSIONS, identity)
             }
             Endpoint::ForeignProcess => match link.dialer.remote {
-                Some(identity) => Local::new(wire::PROTOCOL_VERSIONS, identity),
+                Some(identity) => Local {
+                    application: encode_node_info(&NodeInfo::default()),
+                    ..Local::new(wire::PROTOCOL_VERSIONS, identity)
+                },
                 None => {
                     self.send_noise(id);
                     return Ok(());

@@ -141,6 +141,11 @@ impl<A: App> World<A> {
             .collect()
     }
 
+    /// Returns the process id of the node on this machine, which no other start has.
+    pub(crate) fn process_id(&self, host: usize) -> u64 {
+        ((host as u64) << 32) | self.hosts[host].epoch
+    }
+
     /// Returns the process if it is still the one with this number.
     pub(crate) fn process(&mut self, host: usize, epoch: u64) -> Option<&mut Process<A>> {
         let host = self.hosts.get_mut(host)?;
@@ -359,7 +364,7 @@ impl<A: App> World<A> {
         let handshake = SharedHandshakePolicy(Arc::new(HandshakePolicy::new(
             replica.identity(),
             replica.release().clone(),
-            self.hosts[host].epoch,
+            self.process_id(host),
         )));
         handshake.0.set_advertised_address(address(host));
         handshake

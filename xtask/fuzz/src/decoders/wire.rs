@@ -138,7 +138,7 @@ fn small_seeds() -> Vec<Vec<u8>> {
         wire::encode_node_info(&wire::NodeInfo {
             release: Release::default(),
             address: "a:1".to_owned(),
-            process_id: Some(1),
+            process_id: 1,
         }),
         context.encode(),
         wire::encode_inventory(&inventory),

@@ -63,8 +63,8 @@ pub struct Config {
     /// and expects that an endpoint may be a load balancer. Default true.
     pub forwarding: bool,
     /// The initial and maximum backoff between rounds of leader discovery, in which the client asks
-    /// all nodes who the leader is. A connected node that learns of a leader is asked at once,
-    /// unless it runs 0.2.0 or older. Default 10 ms and 250 ms.
+    /// all nodes who the leader is. A connected node that learns of a leader is asked at once.
+    /// Default 10 ms and 250 ms.
     pub seek_wait: (Duration, Duration),
     /// The initial and maximum backoff after a node was busy. Default 5 ms and 500 ms.
     pub busy_wait: (Duration, Duration),

@@ -55,21 +55,6 @@ fn unknown_fields_of_a_members_reply_are_skipped() {
     assert_eq!(decode(3, &newer), Reply::Admin(expected));
 }
 
-#[test]
-fn packed_status_and_members_of_protocol_2_are_rejected() {
-    let status = [&[0, 2][..], &[0; 32]].concat();
-    let no_members = [0, 3, 0, 1, 0];
-
-    for content in [&status[..], &no_members] {
-        let body = [&[wire::VERSION, 1][..], &[0; 20], content].concat();
-        let decoded = wire::decode_response::<Opaque>(body.into());
-        assert!(
-            matches!(decoded, Err(wire::DecodeError::Malformed { .. })),
-            "{decoded:?}"
-        );
-    }
-}
-
 /// `ProblemKind` is missing here, because a status encodes its variants by position.
 #[test]
 fn encoded_names_of_the_enum_variants_in_a_status_do_not_change() {

@@ -270,23 +270,19 @@ fn the_context_of_a_member_begins_with_its_address() {
 
 /// An older release must understand the handshake of a newer one.
 #[test]
-fn node_info_of_older_and_newer_releases_decodes() {
+fn node_info_of_a_newer_release_decodes() {
     let mut release = Release::new("1.2.0", 513);
     release.toolkit_version_max = 9;
     let info = wire::NodeInfo {
         release,
         address: "b:2".to_owned(),
-        process_id: Some(0xa1b2),
+        process_id: 0xa1b2,
     };
     let bytes = wire::encode_node_info(&info);
     assert_eq!(
         hex(&bytes),
         "01010205312e322e300300623a3209b2a1000000000000"
     );
-
-    let of_0_2_0 = wire::decode_node_info(bytes.slice(..bytes.len() - 8)).unwrap();
-    assert_eq!(of_0_2_0.release, info.release);
-    assert_eq!(of_0_2_0.process_id, None);
 
     let mut later = bytes.to_vec();
     later[0] = 7;
@@ -301,6 +297,7 @@ fn node_info_of_older_and_newer_releases_decodes() {
         "01010205312e",
         "01010205312e322e300300623a",
         "01010205312e322e300300623a32",
+        "01010205312e322e300300623a3209",
     ] {
         let bytes: Vec<u8> = (0..cut.len() / 2)
             .map(|at| u8::from_str_radix(&cut[2 * at..2 * at + 2], 16).unwrap())

@@ -10,10 +10,7 @@ use xtask_testing::wire::join;
 fn decode_as_protocol<From: Protocol, To: Protocol>(
     request: &Request<From>,
 ) -> Result<Request<To>, DecodeError> {
-    wire::decode_request(join(&encode_request(
-        request,
-        wire::ProtocolVersion::NEWEST,
-    )))
+    wire::decode_request(join(&encode_request(request)))
 }
 
 fn write_request<P: Protocol>(operation: P::Operation) -> Request<P> {

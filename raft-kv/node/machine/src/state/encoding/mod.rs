@@ -61,7 +61,7 @@ pub(super) enum ValueKind {
     Command,
     Output,
     State,
-    /// A state as toolkit version 1 writes it, without the tag [`UNORDERED_MAP_TAG`].
+    /// A stored state of toolkit version 1, which may lack the tag [`UNORDERED_MAP_TAG`].
     UntaggedState,
     /// A state that a conversion reads as JSON, which has neither sets nor unordered maps.
     UntypedState,

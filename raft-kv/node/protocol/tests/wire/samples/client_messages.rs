@@ -207,6 +207,7 @@ fn status() -> NodeStatus {
     status.version = "0.1".into();
     status.cluster_version = 1;
     status.cluster_version_max = 2;
+    status.toolkit_version = 1;
     status.held_back = "node 3 runs release 0.1.0, which follows up to version 1".into();
     status.replacements = vec![Problem::other("r")];
     status.problems = vec![Problem {
@@ -262,7 +263,7 @@ pub(super) fn cbor_replies() -> Vec<Sample> {
                 6d73686172655f70657263656e740c 6668617368657382820719012c820819012d \
                 6b686173685f666f726d617413 6573796e63730b 6776657273696f6e63302e31 \
                 6f636c75737465725f76657273696f6e01 73636c75737465725f76657273696f6e5f6d617802 \
-                6f746f6f6c6b69745f76657273696f6ef6 \
+                6f746f6f6c6b69745f76657273696f6e01 \
                 6968656c645f6261636b78386e6f646520332072756e732072656c6561736520302e312e302c2077 \
                 6869636820666f6c6c6f777320757020746f2076657273696f6e2031 \
                 6c7265706c6163656d656e747381a3646b696e6441006474657874617266616476696365f6 \
