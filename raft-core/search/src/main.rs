@@ -19,10 +19,10 @@
 //! result, so each combination is computed once (`interning.rs`). The search is breadth-first, so
 //! the path to a violation is short (`explore.rs`).
 //!
-//! # Results
+//! # Bounds
 //!
-//! These searches completed without a violation, on commits before version 0.1.0. Any message may
-//! be lost. Logs hold at most two entries, except in the third row.
+//! Searches with these bounds can be completed. Any message may be lost. Logs hold at most two
+//! entries, except in the third row.
 //!
 //! | start | terms | messages in flight | crashes | duplicates |
 //! | --- | --- | --- | --- | --- |

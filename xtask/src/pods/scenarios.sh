@@ -454,7 +454,8 @@ check_empty_nodes_only_join() {
 }
 
 apply_my_values() {
-  follow_guide '### Upgrade from 0.2.0 with `helm template`' > /dev/null
+  helm template raft-kv packaging/helm/raft-kv --values my-values.yaml | kubectl apply -f - > /dev/null
+  kubectl rollout status statefulset raft-kv --timeout 10m > /dev/null
 }
 
 upgrade_by_rendering() {

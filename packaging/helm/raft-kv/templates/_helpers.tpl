@@ -30,7 +30,7 @@ true
 {{- end }}
 {{- end }}
 
-{{/* Selectors cannot change, so they use the label `app` of 0.2.0 instead. Only nodes have it. */}}
+{{/* Selectors cannot change, so they use the label `app` instead. Only nodes have it. */}}
 {{- define "raft-kv.labels" -}}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimSuffix "-" }}
 app.kubernetes.io/name: {{ include "raft-kv.name" . | quote }}

@@ -45,9 +45,8 @@ Otherwise this is empty.
   {{- else if lt $ready $quorum }}
     {{- "no-quorum" }}
   {{- else if and (le (sub $count $missing) $quorum) .Values.requireHealthy (not .Values.maintenance) }}
-    {{- /* The Job of the chart of 0.2.0 never expires, so it may be of any age. */}}
     {{- $job := lookup "batch/v1" "Job" .Release.Namespace (printf "%s-health" $name) }}
-    {{- $hasWaited := and (dig "spec" "ttlSecondsAfterFinished" 0 $job) (not (dig "status" "succeeded" 0 $job)) }}
+    {{- $hasWaited := and $job (not (dig "status" "succeeded" 0 $job)) }}
     {{- if or $isBroken $hasWaited }}broken-pod{{ else }}pod-down{{ end }}
   {{- end }}
 {{- end }}

@@ -16,7 +16,7 @@ use crate::checks::{needs, run_to_success};
 
 /// A release whose interfaces the next one is meant to break. Once the source has another version,
 /// this has no effect, so it cannot excuse a patch release.
-const BROKEN_ON_PURPOSE: &str = "0.3.0";
+const BROKEN_ON_PURPOSE: Option<&str> = None;
 
 /// The libraries that users choose. The others count only as far as these export their items.
 const PUBLIC: [&str; 6] = [
@@ -68,8 +68,9 @@ fn compare() -> Result<()> {
     let mut tool = cargo::command(&["semver-checks"]);
     let is_against_release =
         super::exported().is_some_and(|commit| commit.starts_with(super::PREVIOUS_RELEASE));
-    if is_against_release && env!("CARGO_PKG_VERSION") == BROKEN_ON_PURPOSE {
-        println!("   the release after {BROKEN_ON_PURPOSE} may break its interfaces");
+    let version = env!("CARGO_PKG_VERSION");
+    if is_against_release && BROKEN_ON_PURPOSE == Some(version) {
+        println!("   the release after {version} may break its interfaces");
         tool.arg("--release-type=major");
     }
 

@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail};
 use crate::checks::run_to_success;
 use crate::{cargo, git};
 
-/// The commit of the previous release, 0.3.0. It is the default baseline.
-pub(crate) const PREVIOUS_RELEASE: &str = "a86ba9ce";
+/// The commit of the previous release, 0.4.0. It is the default baseline.
+pub(crate) const PREVIOUS_RELEASE: &str = "f74d7e19";
 
 /// Returns the short hash of the commit with this name.
 fn find(name: &str) -> Result<String> {

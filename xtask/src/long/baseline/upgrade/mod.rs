@@ -8,7 +8,6 @@ mod load;
 mod schedule;
 mod transcript;
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
@@ -17,7 +16,6 @@ use fastrand::Rng;
 
 use self::load::Load;
 use crate::cargo::{self, Binaries};
-use crate::checks::run_to_success;
 use crate::soak::app;
 use crate::soak::cluster::Cluster;
 use crate::soak::store::{clients, users};
@@ -73,10 +71,6 @@ impl Build {
 }
 
 pub(crate) fn check(seed: u64) -> Result<()> {
-    if super::source().join("raft-kv/node/sqlite").exists() {
-        copy_app_to_baseline()?;
-    }
-
     // The baseline comes first, so that cargo's folder has the binaries of this source in the end.
     let mut baseline = super::cargo_command(&BUILD, &cargo::workspace_root().join("target"));
     let old = Build::run(baseline.env("CARGO_INCREMENTAL", "0"), "old")?;
@@ -97,21 +91,6 @@ pub(crate) fn check(seed: u64) -> Result<()> {
         .context(name)?;
     }
     Ok(())
-}
-
-/// Replaces the baseline's `xtask/soak-app` by the one of this source. Up to 0.3.0, the `Database`
-/// of the application was raft-sqlite, whose files this source cannot open.
-fn copy_app_to_baseline() -> Result<()> {
-    let app = "xtask/soak-app";
-    let copy = super::source().join(app);
-    ensure!(copy.exists(), "this check needs a baseline from 0.3.0 on");
-    fs::remove_dir_all(&copy)?;
-    let original = cargo::workspace_root().join(app);
-    run_to_success(Command::new("cp").arg("-R").arg(original).arg(copy))?;
-
-    // The baseline's lock file lists the dependencies of the old application.
-    let mut update = cargo::command(&["update", "--workspace"]);
-    run_to_success(update.current_dir(super::source()))
 }
 
 fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Result<()> {
