@@ -330,8 +330,9 @@ fn invalid_address_in_node_info_decodes_as_empty() {
         let mut bytes = vec![1, 1, 0, 0];
         bytes.extend(u16::try_from(address.len()).unwrap().to_le_bytes());
         bytes.extend(address);
-        // The toolkit version.
+        // The toolkit version, and the process id.
         bytes.push(1);
+        bytes.extend([0; 8]);
 
         let decoded = wire::decode_node_info(bytes.into()).unwrap();
         assert_eq!(decoded.address, "");
