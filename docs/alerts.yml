@@ -35,8 +35,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "node {{ $labels.member }} and node {{ $labels.peer }} cannot exchange messages"
-          description: "Writes may stop when the leader does. Each node must be able to connect to the other; `raft-cli status` shows the error. Stop no node meanwhile."
+          summary: "node {{ $labels.member }} and node {{ $labels.peer }} have no usable link"
+          description: "Writes may stop when the leader does. The link is broken, too slow, or loses large packets; `raft-cli status` says which. Stop no node meanwhile."
 
       - alert: RaftKvUnstableLeader
         expr: increase(raft_kv_leader_changes_total{job="etcd-raft-kv"}[15m]) >= 4

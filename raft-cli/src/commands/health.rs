@@ -28,7 +28,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// permission. No alarm may be raised, no replica may have diverged, and no node's certificate may
 /// be about to expire. There must be no split brain: all endpoints belong to one cluster, and no
 /// two nodes lead independently. Exit with status 10 if the cluster is unhealthy. A new fault may
-/// take two election timeouts to show.
+/// take four election timeouts to show.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -39,7 +39,8 @@ pub(crate) struct HealthArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_nonzero_duration)]
     wait: Option<Duration>,
     /// Every member, including learners, must store the test write and have no disk fault, and all
-    /// voters must reach each other. With three or more voters, any one node may then be stopped
+    /// voters must reach each other, quickly and with large packets too. With three or more voters,
+    /// any one node may then be stopped
     #[arg(long)]
     all: bool,
 }

@@ -11,6 +11,8 @@ use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::EntryReply;
+use raft_node_protocol::wire::encode_command;
+use raft_node_protocol::{Command, OpaqueCommand};
 use raft_node_replica::{Backend, NotApplied, ReadRequest, Replica, WriteFailure};
 use raft_node_runtime::StatusInputs;
 use tokio::sync::oneshot;
@@ -178,6 +180,19 @@ pub(crate) trait App: Sized {
     /// Returns the waiter for a test write of `health`. None if commands have no sessions.
     fn test_write_waiter(_: TestWriteSender) -> Option<Self::Write> {
         None
+    }
+
+    /// Encodes a write with this payload, in a session that cannot exist. So it is replicated like
+    /// any other write, but changes nothing.
+    fn write_without_effect(payload: Bytes) -> Bytes {
+        let operation = OpaqueCommand {
+            version: 1,
+            command: payload,
+        };
+        encode_command(&Command {
+            operation: Some(operation),
+            ..Command::without_effect()
+        })
     }
 
     /// A node has the result of a write.

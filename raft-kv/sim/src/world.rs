@@ -108,6 +108,8 @@ pub(crate) enum Heal {
         host: usize,
     },
     OneWayLinks,
+    SlowLinks,
+    LargePacketLoss,
     StarvedFollower {
         host: usize,
     },

@@ -98,6 +98,8 @@ pub struct Site {
     linearizable_read: Cached<CheckResult>,
     stale_read: Cached<CheckResult>,
     pub(super) test_write: Cached<CheckResult>,
+    /// Whether the leader reports that its entries reach no quorum.
+    pub(super) leader_stall: Cached<bool>,
     /// The check of the connection to the leader. `None` without a running node.
     forwarding: Option<CachedForwardingCheck>,
     metrics: Cached<Option<Bytes>>,
@@ -189,6 +191,7 @@ impl Site {
             linearizable_read: Cached::new(STATE_CACHE_TTL),
             stale_read: Cached::new(STATE_CACHE_TTL),
             test_write: Cached::new(PAGE_CACHE_TTL),
+            leader_stall: Cached::new(PAGE_CACHE_TTL),
             forwarding: None,
             metrics: Cached::new(PAGE_CACHE_TTL),
             status_page: Cached::new(PAGE_CACHE_TTL),

@@ -165,7 +165,7 @@ pub enum ProblemKind {
     /// The members reject the node, because another process with its id runs at its member's
     /// address.
     DuplicateProcess,
-    /// The leader's heartbeats arrive, but its entries reach no quorum, so no write succeeds.
+    /// The leader's heartbeats arrive, but its entries reach no quorum, unless they are very small.
     ReplicationStalled,
 }
 

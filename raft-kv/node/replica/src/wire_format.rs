@@ -101,6 +101,10 @@
 //! | 0 | ping | the sender's boot number, milliseconds since that boot |
 //! | 1 | response | both numbers of the ping; list of at most 64 members that the sender pings: node, incarnation, milliseconds since its last response, less one interval between pings |
 //!
+//! A ping with an odd time is a *probe*. It travels on the connection for bulk data, behind a fetch
+//! response with the boot number 2⁶⁴ − 1 and 4 KiB of zeros, which the receiver drops. In a response
+//! to the leader, a member behind a slow or lossy link is silent for at least an election timeout.
+//!
 //! # Hash report
 //!
 //! Members send each other their hashes in frames of kind 6. A message is the version, 1, and these

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{LogId, Membership, NodeId, Raft};
 use raft_kv_client::EndpointState;
@@ -31,7 +32,9 @@ const SURVIVES_A_REMOVAL: &str = "L17 a write commits after a removal without fo
 const NO_FALSE_ALARM: &str = "L18 health passes without faults";
 
 /// The faults that may begin at the moment of the freeze, and that last.
-const LASTING_FAULTS: [Fault; 8] = [
+const LASTING_FAULTS: [Fault; 10] = [
+    Fault::SlowLink,
+    Fault::LargePacketLoss,
     Fault::OneWayLink,
     Fault::StarvedFollower,
     Fault::StalledEntries,
@@ -42,8 +45,13 @@ const LASTING_FAULTS: [Fault; 8] = [
     Fault::Kill,
 ];
 
-/// How long the faults have lasted when the operator asks, in election timeouts.
-const FAULT_AGE_TIMEOUTS: u32 = 4;
+/// How long the faults have lasted when the operator asks, in election timeouts. They show
+/// after four, but a clock may run at half speed.
+const FAULT_AGE_TIMEOUTS: u32 = 8;
+/// How long the leader may take to judge who has stored a test write, in election timeouts.
+const JUDGEMENT_TIMEOUTS: u32 = 4;
+/// The payload of the write that has to commit. Unlike a test write, it needs large packets.
+const ORDINARY_PAYLOAD: Bytes = Bytes::from_static(&[7; 2000]);
 /// How long `health` waits for its test write, and `health --all` for the members.
 const TEST_WRITE_TIMEOUT: Duration = Duration::from_secs(4);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -133,7 +141,7 @@ impl<A: App> World<A> {
         }
 
         let now = self.now();
-        let timeouts = 2 * WRITE_BOUND_TIMEOUTS + 2 * FAULT_AGE_TIMEOUTS;
+        let timeouts = 2 * WRITE_BOUND_TIMEOUTS + FAULT_AGE_TIMEOUTS + JUDGEMENT_TIMEOUTS;
         let checks_end =
             now + self.setup.tuning.election_timeout * timeouts + TEST_WRITE_TIMEOUT * 2;
         let mut hangs_until = now;
@@ -189,7 +197,7 @@ impl<A: App> World<A> {
 
     fn check_write_commits(&mut self, invariant: &'static str) -> Checked {
         let bound = self.setup.tuning.election_timeout * WRITE_BOUND_TIMEOUTS;
-        match self.try_test_write(bound)? {
+        match self.try_write(&A::write_without_effect(ORDINARY_PAYLOAD), bound)? {
             Some(_) => Ok(()),
             None => Err(self.timed_out(invariant, bound)),
         }
@@ -201,7 +209,8 @@ impl<A: App> World<A> {
         if !self.overview().health().is_healthy() {
             return Ok(None);
         }
-        let written = self.try_test_write(TEST_WRITE_TIMEOUT)?;
+        let test_write = wire::encode_command(&Command::<OpaqueCommand>::without_effect());
+        let written = self.try_write(&test_write, TEST_WRITE_TIMEOUT)?;
         if written.is_none()
             && !self
                 .overview()
@@ -225,7 +234,7 @@ impl<A: App> World<A> {
         };
 
         // By then, each voter has stored the test write, or has fallen behind.
-        let judged_at = written_at + self.setup.tuning.election_timeout * FAULT_AGE_TIMEOUTS;
+        let judged_at = written_at + self.setup.tuning.election_timeout * JUDGEMENT_TIMEOUTS;
         self.run_until(self.now().max(judged_at))?;
         let overview = self.overview();
         let verdict = overview.leader().map(|leader| Verdict {
@@ -258,10 +267,9 @@ impl<A: App> World<A> {
         raft.map(Raft::membership).cloned()
     }
 
-    /// Sends test writes to every node that leads, until one is applied. Returns its index, or
-    /// `None` after the timeout.
-    fn try_test_write(&mut self, timeout: Duration) -> Checked<Option<u64>> {
-        let command = wire::encode_command(&Command::<OpaqueCommand>::without_effect());
+    /// Sends a command without effect to every node that leads, until it is applied. Returns its
+    /// index, or `None` after the timeout.
+    fn try_write(&mut self, command: &Bytes, timeout: Duration) -> Checked<Option<u64>> {
         let mut attempts: Vec<_> = self.hosts.iter().map(|_| None).collect();
 
         let end = self.now() + timeout;

@@ -92,11 +92,17 @@ pub enum Fault {
     /// At the end, the faults stay as they are for a while. An operator asks whether the cluster is
     /// healthy, and then writes, stops voters or removes one.
     Freeze,
+    /// The link between two nodes delays all packets, by up to one and a half election timeouts in
+    /// each direction. This begins only when the faults are frozen.
+    SlowLink,
+    /// Some links lose all large packets, as with a wrong MTU, so that only small entries pass. This
+    /// begins only when the faults are frozen.
+    LargePacketLoss,
 }
 
 impl Fault {
     /// All classes.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 31] = [
         Self::Loss,
         Self::Duplicate,
         Self::Reorder,
@@ -126,6 +132,8 @@ impl Fault {
         Self::OneWayLink,
         Self::StarvedFollower,
         Self::Freeze,
+        Self::SlowLink,
+        Self::LargePacketLoss,
     ];
 
     /// Returns the name for the command line.
@@ -161,6 +169,8 @@ impl Fault {
             Self::OneWayLink => "one-way-link",
             Self::StarvedFollower => "starved-follower",
             Self::Freeze => "freeze",
+            Self::SlowLink => "slow-link",
+            Self::LargePacketLoss => "large-packet-loss",
         }
     }
 }

@@ -25,6 +25,8 @@ const fn ms(count: u64) -> Duration {
 fn mean_interval(fault: Fault) -> Option<Duration> {
     Some(match fault {
         Fault::Loss | Fault::Duplicate | Fault::Reorder | Fault::Freeze => return None,
+        // Only the freeze injects these.
+        Fault::SlowLink | Fault::LargePacketLoss => return None,
         Fault::Replay => ms(2000),
         Fault::Partition => ms(7000),
         Fault::Reset => ms(3000),
@@ -150,6 +152,8 @@ impl<A: App> World<A> {
             Fault::StalledEntries => self.stall_entries(host, amount, time),
             Fault::OneWayLink => self.block_link(amount, time, &mut rng)?,
             Fault::StarvedFollower => self.starve_follower(time, &mut rng),
+            Fault::SlowLink => self.slow_down_link(amount, time, &mut rng),
+            Fault::LargePacketLoss => self.lose_large_packets(amount, time, &mut rng),
             _ => {}
         }
 
@@ -205,6 +209,8 @@ impl<A: App> World<A> {
             Heal::StalledEntries { host } => {
                 self.net.stalled_entries.remove(&Endpoint::Host(host));
             }
+            Heal::SlowLinks => self.net.delays.clear(),
+            Heal::LargePacketLoss => self.net.lossy_pairs.clear(),
             Heal::OneWayLinks => self.net.blocked_channels.clear(),
             Heal::StarvedFollower { host } => {
                 self.net.starved_nodes.remove(&Endpoint::Host(host));
@@ -384,6 +390,54 @@ impl<A: App> World<A> {
         Ok(())
     }
 
+    /// Delays the link between two followers, or sometimes between any two nodes.
+    fn slow_down_link(&mut self, amount: u64, time: Duration, rng: &mut Rng) {
+        let mut hosts = self.shuffled_followers(rng);
+        if amount >= 750 {
+            hosts = (0..self.hosts.len()).collect();
+            rng.shuffle(&mut hosts);
+        }
+        let [first, second, ..] = hosts[..] else {
+            return;
+        };
+
+        let timeout = self.setup.tuning.election_timeout;
+        let delay = random_duration(rng, timeout / 10, timeout * 3 / 2);
+        self.record_fault(format!(
+            "the link between nodes {} and {} takes {delay:?} each way",
+            first + 1,
+            second + 1
+        ));
+        for (from, to) in [(first, second), (second, first)] {
+            let pair = (Endpoint::Host(from), Endpoint::Host(to));
+            self.net.delays.insert(pair, delay);
+        }
+        self.events.schedule_in(time, Event::Heal(Heal::SlowLinks));
+    }
+
+    /// Loses the large packets among the followers, among all nodes, or of random links in one
+    /// direction.
+    fn lose_large_packets(&mut self, amount: u64, time: Duration, rng: &mut Rng) {
+        let hosts = if amount < 400 {
+            self.shuffled_followers(rng)
+        } else {
+            (0..self.hosts.len()).collect()
+        };
+
+        let mut pairs = Vec::new();
+        for &from in &hosts {
+            for &to in hosts.iter().filter(|to| **to != from) {
+                if amount < 700 || rng.bool() {
+                    pairs.push((Endpoint::Host(from), Endpoint::Host(to)));
+                }
+            }
+        }
+        self.record_fault(format!("these links lose large packets: {pairs:?}"));
+        self.net.lossy_pairs.extend(pairs);
+        self.events
+            .schedule_in(time, Event::Heal(Heal::LargePacketLoss));
+    }
+
     fn starve_follower(&mut self, time: Duration, rng: &mut Rng) {
         let Some(&host) = self.shuffled_followers(rng).first() else {
             return;
@@ -549,6 +603,8 @@ impl<A: App> World<A> {
         self.net.blocked_channels.clear();
         self.net.partitioned_pairs.clear();
         self.net.stalled_entries.clear();
+        self.net.delays.clear();
+        self.net.lossy_pairs.clear();
 
         let now = self.now();
         for host in 0..self.hosts.len() {

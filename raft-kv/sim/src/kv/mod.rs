@@ -337,6 +337,14 @@ impl App for Kv {
         self.servers[host].reset();
     }
 
+    fn write_without_effect(payload: Bytes) -> Bytes {
+        let put = api::Put::new("unused", payload);
+        api::wire::encode_command(&api::Command {
+            operation: Some(api::Operation::Put(put, Vec::new())),
+            ..api::Command::without_effect()
+        })
+    }
+
     fn test_write_waiter(sender: TestWriteSender) -> Option<Self::Write> {
         Some(WriteWaiter::Internal(sender))
     }

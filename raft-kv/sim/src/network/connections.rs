@@ -20,6 +20,9 @@ use crate::network::{Endpoint, LinkId, Packet, Path, Side};
 use crate::random::random_duration;
 use crate::world::{Checked, Event, World};
 
+/// The largest packet that passes a link which loses large packets.
+const SMALL_PACKET_BYTES_MAX: usize = 1400;
+
 impl<A: App> World<A> {
     /// Draws the latency of a packet.
     pub(crate) fn draw_latency(&mut self) -> Duration {
@@ -85,9 +88,13 @@ impl<A: App> World<A> {
             && link.dialer.remote.is_some()
             && (self.net.stalled_entries.contains(&link.dialer.endpoint)
                 || self.net.starved_nodes.contains(&link.acceptor.endpoint));
+        let route = link.route(from_side);
+        let is_too_large = self.net.lossy_pairs.contains(&route)
+            && matches!(&packet, Packet::Bytes(chunks)
+                if chunks.iter().map(Bytes::len).sum::<usize>() > SMALL_PACKET_BYTES_MAX);
         let pipe = link.pipe(from_side);
         // The connection does not recover, because TCP never skips lost bytes.
-        pipe.black_hole |= is_stalled;
+        pipe.black_hole |= is_stalled || is_too_large;
         // The sender notices nothing.
         if pipe.black_hole {
             return;
@@ -108,7 +115,7 @@ impl<A: App> World<A> {
             return;
         }
 
-        let delay = self.draw_latency();
+        let delay = self.draw_latency() + self.net.delays.get(&route).copied().unwrap_or_default();
         let now = self.now();
         let Some(link) = self.net.links.get_mut(&id) else {
             return;

@@ -6,6 +6,7 @@ mod outbound;
 pub(crate) mod peers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::NodeId;
@@ -197,6 +198,10 @@ pub(crate) struct Net {
     pub(crate) starved_nodes: BTreeSet<Endpoint>,
     /// The connections that a machine cannot open, although the opposite ones work.
     pub(crate) blocked_channels: BTreeSet<(Endpoint, Channel)>,
+    /// The additional latency between a sender and a receiver.
+    pub(crate) delays: BTreeMap<(Endpoint, Endpoint), Duration>,
+    /// Pairs of sender and receiver between which only small packets arrive.
+    pub(crate) lossy_pairs: BTreeSet<(Endpoint, Endpoint)>,
 }
 
 impl Net {

@@ -4,7 +4,7 @@
 //! all voters, so no list of them is complete. A health check therefore has three steps:
 //!
 //! 1. [`Overview::health`] finds what a write would only wait for, such as a missing leader, and
-//!    what it would not notice, such as a split brain.
+//!    what it would not notice, such as a split brain, or the loss of larger packets.
 //! 2. [`Client::confirm_commit`](crate::Client::confirm_commit) tries a write. If that fails,
 //!    [`Overview::health_after_failed_write`] names the likely causes.
 //! 3. Before a node may be stopped, [`Overview::member_problems`] must be empty for that write.
@@ -92,6 +92,10 @@ impl<E: AppError> Overview<E> {
                 "only {voters_reached} of {voters} voters answer, and a quorum is needed"
             ));
         }
+        let stall = self
+            .leader()
+            .and_then(|leader| leader.problem(&ProblemKind::ReplicationStalled));
+        failures.extend(stall.map(Problem::to_string));
         failures.extend(self.alarm_failure());
         failures.extend(
             self.reported_divergence()
@@ -111,8 +115,6 @@ impl<E: AppError> Overview<E> {
     pub fn health_after_failed_write(&self, reason: impl fmt::Display) -> Health {
         let mut failures = vec!["a test write was not committed".to_owned()];
         if let Some(leader) = self.leader() {
-            let stall = leader.problem(&ProblemKind::ReplicationStalled);
-            failures.extend(stall.map(Problem::to_string));
             for voter in leader.members.iter().filter(|member| member.voter) {
                 failures.extend(self.member_problem(voter, 0).map(|problem| problem.text));
             }
@@ -247,7 +249,9 @@ mod tests {
         status_mut(&mut overview, 3).problems = vec![ProblemKind::DiskFull.with_text("full")];
         let text = summary(&overview);
         assert!(
-            text.contains("; stalled; node 2: hangs; node 3: full;"),
+            text.starts_with(
+                "stalled; a test write was not committed; node 2: hangs; node 3: full;"
+            ),
             "{text}"
         );
 

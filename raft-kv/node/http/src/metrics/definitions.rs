@@ -430,7 +430,7 @@ pub(super) const METRICS: &[Metric] = &[
     }),
     gauge(
         &["raft_kv_failure_tolerance"],
-        "On the leader: how many more voters may fail while the cluster still commits; only voters count that keep up and reach each other",
+        "On the leader: how many more voters may fail while the cluster still commits; only voters count that keep up and have usable links to each other",
         |inputs| {
             optional_sample(
                 inputs
@@ -443,7 +443,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_voter_link_broken"],
-        "On the leader, for each pair of voters: 1 if both respond to the leader, but cannot exchange messages with each other",
+        "On the leader, for each pair of voters: 1 if both respond to the leader, but their link is broken, too slow, or loses large packets",
         voter_link_samples,
     ),
     gauge(

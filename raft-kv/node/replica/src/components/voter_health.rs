@@ -3,12 +3,12 @@
 //!
 //! Responses to heartbeats prove little: a voter also sends them while it lacks half of the log, or
 //! while its disk hangs. So a voter counts only if it *keeps up*: it has stored every entry that is
-//! older than two election timeouts. And without the leader, the other voters need their links to
-//! each other, which only their [pings](super::pings) use.
+//! older than two election timeouts. That says nothing about large entries, or about the links
+//! that only an election needs. The [pings](super::pings) test both.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use raft_core::{Index, MemberId, Membership, NodeId, ProposeError, Status, Term};
+use raft_core::{Index, Membership, NodeId, ProposeError, Status, Term};
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, OpaqueCommand};
 
@@ -78,6 +78,8 @@ pub(crate) enum VoterFault {
     DiskFull { keeps_up: bool },
     #[error("does not keep up with the log")]
     Behind,
+    #[error("does not receive the leader's large packets")]
+    LosesLargePackets,
     #[error("cannot serve clients")]
     Unusable,
 }
@@ -88,8 +90,10 @@ pub struct VoterHealth {
     leader: NodeId,
     due_index: Index,
     faults: BTreeMap<NodeId, VoterFault>,
-    /// The pairs of responding voters that have not confirmed that they reach each other. The lower
-    /// id comes first.
+    /// Whether the leader's large packets to any responding voter are lost.
+    loses_large_packets: bool,
+    /// The pairs of responding voters that have not confirmed a usable link in both directions. The
+    /// lower id comes first.
     broken_links: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -104,13 +108,15 @@ impl VoterHealth {
         local: &LocalNode,
     ) -> Self {
         let leader = local.me();
-        let fault = |is_full, stored, is_unusable| {
+        let fault = |member, is_full, stored, is_unusable| {
             if is_full {
                 Some(VoterFault::DiskFull {
                     keeps_up: stored >= due_index,
                 })
             } else if stored < due_index {
                 Some(VoterFault::Behind)
+            } else if pings.loses_large_packets(member) {
+                Some(VoterFault::LosesLargePackets)
             } else if is_unusable {
                 Some(VoterFault::Unusable)
             } else {
@@ -119,7 +125,7 @@ impl VoterHealth {
         };
 
         let mut faults = BTreeMap::new();
-        if let Some(fault) = fault(status.full, status.durable, local.is_unusable()) {
+        if let Some(fault) = fault(leader, status.full, status.durable, local.is_unusable()) {
             faults.insert(leader.node, fault);
         }
 
@@ -135,13 +141,12 @@ impl VoterHealth {
             }
 
             responding.push(peer.member);
-            if let Some(fault) = fault(peer.full, peer.match_index, peer.unusable) {
+            if let Some(fault) = fault(peer.member, peer.full, peer.match_index, peer.unusable) {
                 faults.insert(peer.member.node, fault);
             }
         }
 
-        // The leader needs no pings for its own links, because its entries test them.
-        let reaches = |from: MemberId, to| from == leader || pings.has_reached(from, to, local);
+        let reaches = |from, to| pings.is_link_usable(from, to, local);
         let mut broken_links = BTreeSet::new();
         for &first in &responding {
             for &second in responding.iter().filter(|other| first.node < other.node) {
@@ -155,6 +160,9 @@ impl VoterHealth {
             leader: leader.node,
             due_index,
             faults,
+            loses_large_packets: responding
+                .iter()
+                .any(|voter| pings.loses_large_packets(*voter)),
             broken_links,
         }
     }
@@ -169,8 +177,8 @@ impl VoterHealth {
         match_index >= self.due_index
     }
 
-    /// The pairs of voters that respond to the leader, but cannot exchange messages with each other
-    /// in both directions. The lower id comes first.
+    /// The pairs of voters that respond to the leader, but lack a usable link in at least one
+    /// direction. The lower id comes first.
     pub(crate) fn broken_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         self.broken_links.iter().copied()
     }
@@ -189,6 +197,22 @@ impl VoterHealth {
             return new;
         }
         new.min(spare(membership.outgoing(), membership.replaced().len()))
+    }
+
+    /// Whether the leader loses large packets, and the voters that still store its entries are no
+    /// quorum. Small writes may then commit, but ordinary ones cannot.
+    #[must_use]
+    pub fn is_replication_stalled(&self, membership: &Membership) -> bool {
+        let stores =
+            |voter: &&NodeId| matches!(self.faults.get(voter), None | Some(VoterFault::Unusable));
+        let lacks_quorum = |voters: &[NodeId], replaced: usize| {
+            voters.iter().filter(stores).count() < quorum(voters.len() + replaced)
+        };
+
+        self.loses_large_packets
+            && (lacks_quorum(membership.voters(), 0)
+                || (membership.is_joint()
+                    && lacks_quorum(membership.outgoing(), membership.replaced().len())))
     }
 
     /// Whether a cluster of these voters could commit.
@@ -235,7 +259,7 @@ impl VoterHealth {
         for (first, second) in self.broken_links() {
             if voters.contains(&first) && voters.contains(&second) {
                 texts.push(format!(
-                    "the link between nodes {first} and {second} is broken"
+                    "the link between nodes {first} and {second} is broken or too slow"
                 ));
             }
         }
@@ -280,12 +304,16 @@ pub(crate) mod tests {
 
     /// The knowledge of leader 1, with these faults and broken links.
     pub(crate) fn health(faults: &[(u64, VoterFault)], links: &[(u64, u64)]) -> VoterHealth {
+        let loses_large_packets = faults
+            .iter()
+            .any(|(_, fault)| *fault == VoterFault::LosesLargePackets);
         let faults = faults.iter().map(|&(node, fault)| (NodeId(node), fault));
         let links = links.iter().map(|&(a, b)| (NodeId(a), NodeId(b)));
         VoterHealth {
             leader: NodeId(1),
             due_index: Index::ZERO,
             faults: faults.collect(),
+            loses_large_packets,
             broken_links: links.collect(),
         }
     }
@@ -307,6 +335,20 @@ pub(crate) mod tests {
             "after a truncation"
         );
         assert_eq!(log_ends.samples.len(), 3);
+    }
+
+    #[test]
+    fn lost_packets_stall_replication_only_if_the_other_voters_are_no_quorum() {
+        use VoterFault::{Behind, LosesLargePackets, Silent, Unusable};
+        let is_stalled =
+            |faults: &[_]| health(faults, &[]).is_replication_stalled(&voters(&[1, 2, 3]));
+
+        assert!(!is_stalled(&[(2, LosesLargePackets)]));
+        assert!(!is_stalled(&[(2, LosesLargePackets), (3, Unusable)]));
+        assert!(!is_stalled(&[(2, Behind), (3, Behind)]), "that may be load");
+        for other in [LosesLargePackets, Silent, Behind] {
+            assert!(is_stalled(&[(2, LosesLargePackets), (3, other)]), "{other}");
+        }
     }
 
     #[test]

@@ -178,21 +178,28 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         )
     }
 
-    /// The pairs of voters that cannot exchange messages, with the lower id first. A follower knows
-    /// only of its own links. `status` is this node's.
+    /// The pairs of voters without a usable link, with the lower id first. A follower knows only
+    /// of its own links. `status` is this node's.
     #[must_use]
     pub fn broken_links(&self, status: &Status) -> Vec<(NodeId, NodeId)> {
         if let Some(health) = self.voter_health(status) {
             return health.broken_links().collect();
         }
 
+        let me = self.local.me();
         let mut voters = members_to_ping(&self.local, status);
         voters.retain(|&member| {
-            status.membership.is_voter(member) && !self.pings.is_responsive(member, &self.local)
+            status.membership.is_voter(member)
+                && !self.pings.is_link_usable(me, member, &self.local)
         });
-        let me = self.local.me().node;
-        let link = |voter: &MemberId| (me.min(voter.node), me.max(voter.node));
+        let link = |voter: &MemberId| (me.node.min(voter.node), me.node.max(voter.node));
         voters.iter().map(link).collect()
+    }
+
+    /// Describes this node's links that are too slow, or that lose large packets.
+    #[must_use]
+    pub fn link_problems(&self) -> Vec<Problem> {
+        self.pings.link_problems(&self.local)
     }
 
     /// Begins to transfer leadership to `to`, or else to the most suitable voter. Returns the

@@ -59,6 +59,21 @@ pub enum FetchMessage {
     Response(FetchResponse),
 }
 
+impl FetchMessage {
+    /// Creates a message that only takes up space on the connection for bulk data. It responds to a
+    /// request that no node ever sends, so the receiver drops it.
+    pub(crate) fn padding(bytes: &'static [u8]) -> Self {
+        Self::Response(FetchResponse {
+            id: FetchRequestId {
+                boot: u64::MAX,
+                number: 0,
+            },
+            applied: 0,
+            blocks: Bytes::from_static(bytes),
+        })
+    }
+}
+
 /// Encodes a fetch message as the body of a frame, in chunks. The blocks are shared, not copied.
 #[must_use]
 pub fn encode_fetch(message: &FetchMessage) -> Vec<Bytes> {

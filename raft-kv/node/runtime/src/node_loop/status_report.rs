@@ -376,7 +376,6 @@ impl<S: Service> NodeLoop<S> {
         }
         problems.extend(self.unverified_process_problems());
         problems.extend(self.majority_data_loss_problem());
-        problems.extend(self.replication_stall_problem());
         problems.extend(self.voter_survey_wait_problem());
         problems.extend(
             self.bootstrap_obstacle()
@@ -403,16 +402,6 @@ impl<S: Service> NodeLoop<S> {
             }
         }
         problems
-    }
-
-    /// Returns a problem if this node leads, but its entries reach no quorum.
-    fn replication_stall_problem(&self) -> Option<Problem> {
-        if !health::is_replication_stalled(self.node.replica.raft()?) {
-            return None;
-        }
-        Some(ProblemKind::ReplicationStalled.with_text(
-            "the leader's heartbeats arrive, but its entries reach no quorum; check its network, especially the MTU",
-        ))
     }
 
     /// Returns a problem that names the voters for whose survey responses this restarted node

@@ -6,17 +6,29 @@
 //! learners that may replace one. A pong says how long each of these members has been silent for
 //! the pong's sender. The leader therefore knows what the other voters see, and neither a new
 //! leader nor a restarted node has to start counting again.
+//!
+//! Any pong shows that a member is alive. [`link_quality`] decides whether the link to it is also
+//! good enough to count on.
+
+mod link_quality;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Incarnation, Index, MemberId, Membership, NodeId, RoleName, repair};
+use raft_core::{Incarnation, Index, MemberId, Membership, NodeId, repair};
+use raft_node_protocol::Problem;
 
+use self::link_quality::{LinkClock, LinkQuality};
 use super::peer_addresses::PeerAddresses;
 use super::peer_filter::listens_to;
 use super::{LocalNode, Outbox};
 use crate::ticks::{ticks_in, ticks_to_millis};
-use crate::wire::{PeerMessage, PingMessage};
+use crate::wire::{FetchMessage, PeerMessage, PingMessage};
+
+/// The size of the padding before a probe. It is well above the MTU of Ethernet.
+const PROBE_PADDING: &[u8] = &[0; 4 << 10];
+/// The bit that marks the send time of a probe, and so its pong. All ticks are even milliseconds.
+const PROBE_MARK: u64 = 1;
 
 /// The reachability of the other members, as this node has learned it from pings.
 #[derive(Debug, Default)]
@@ -43,6 +55,9 @@ struct PingedPeer {
     /// How long each peer has not responded to this member, according to the member's newest pong,
     /// as `(node, incarnation, silent_ms)`.
     silences: Vec<(u64, u64, u64)>,
+    /// When this node began to ping the member.
+    first_ping_at_ms: u64,
+    link: LinkQuality,
 }
 
 impl PingedPeer {
@@ -83,6 +98,18 @@ impl Pings {
     /// Makes the next pings due now, so that a new member or connection is confirmed soon.
     pub(crate) fn ping_soon(&mut self) {
         self.next_ping_at_ms = self.awake_ms;
+        for peer in self.peers.values_mut() {
+            peer.link.probe_soon();
+        }
+    }
+
+    /// Records that the connection for bulk data to `node` has broken, or has failed to open.
+    pub(crate) fn record_lost_bulk_connection(&mut self, node: NodeId, local: &LocalNode) {
+        let mut peers = self.peers.iter_mut();
+        if let Some((_, peer)) = peers.find(|(member, _)| member.node == node) {
+            peer.link
+                .record_lost_connection(peer.acked_ping_sent_ms, link_clock(local));
+        }
     }
 
     /// Pings `members`, and forgets all other members. `last_index` is the last index of the log.
@@ -99,20 +126,24 @@ impl Pings {
 
         self.peers.retain(|member, _| members.contains(member));
 
+        let boot = local.identity.boot.0;
+        let clock = link_clock(local);
         for &member in members {
-            self.peers.entry(member).or_insert(PingedPeer {
+            let peer = self.peers.entry(member).or_insert(PingedPeer {
                 responded_at_ms: self.awake_ms,
+                first_ping_at_ms: self.awake_ms,
                 ..PingedPeer::default()
             });
 
-            let boot = local.identity.boot.0;
-            let sent_ms = ticks_to_millis(local.now_ticks);
-            let message = PingMessage::Ping { boot, sent_ms };
-            if local.role() == RoleName::Leader {
-                out.send(member.node, PeerMessage::Ping(message));
-            } else {
-                // Nothing else tests the connection that this node would need for its entries.
-                out.send(member.node, PeerMessage::BulkPing(message));
+            let ping = |sent_ms| PingMessage::Ping { boot, sent_ms };
+            out.send(member.node, PeerMessage::Ping(ping(clock.now_ms)));
+
+            // The connection keeps the order, so the pong proves that the padding has arrived.
+            if peer.link.take_due_probe(clock) {
+                let padding = FetchMessage::padding(PROBE_PADDING);
+                let probe = ping(clock.now_ms | PROBE_MARK);
+                out.send(member.node, PeerMessage::Fetch(padding));
+                out.send(member.node, PeerMessage::BulkPing(probe));
             }
         }
     }
@@ -142,12 +173,18 @@ impl Pings {
                 };
                 peer.responded_at_ms = self.awake_ms;
 
-                // Take the reported silence times only from a current pong. A delayed pong shows
-                // only that the member is alive.
-                if boot == local.identity.boot.0
-                    && peer.acked_ping_sent_ms.is_none_or(|at_ms| sent_ms > at_ms)
-                {
-                    peer.acked_ping_sent_ms = Some(sent_ms.min(ticks_to_millis(local.now_ticks)));
+                // A pong for an earlier boot, or an overtaken one, shows only that the member is
+                // alive.
+                if boot != local.identity.boot.0 {
+                    return;
+                }
+                let clock = link_clock(local);
+                if sent_ms & PROBE_MARK != 0 {
+                    peer.link.record_probe_response(clock);
+                } else if peer.acked_ping_sent_ms.is_none_or(|at_ms| sent_ms > at_ms) {
+                    let sent_ms = sent_ms.min(clock.now_ms);
+                    peer.acked_ping_sent_ms = Some(sent_ms);
+                    peer.link.record_pong(sent_ms, clock);
                     peer.silences = silences;
                 }
             }
@@ -175,10 +212,19 @@ impl Pings {
             return;
         }
 
+        let clock = link_clock(local);
+        let is_for_leader = raft.leader() == Some(from.node);
         let silences = self.peers.iter().map(|(member, peer)| {
             // Count silence from the next ping, because no response was expected before then.
             let expected_at_ms = peer.responded_at_ms + ping_interval_ms(local);
-            let silent_ms = self.awake_ms.saturating_sub(expected_at_ms);
+            let mut silent_ms = self.awake_ms.saturating_sub(expected_at_ms);
+
+            // Report just enough silence that the leader does not count on an unusable link. Only a
+            // much longer one gets a member replaced. A new link first has time to prove itself.
+            let is_new = self.awake_ms - peer.first_ping_at_ms < clock.election_timeout_ms;
+            if is_for_leader && !is_new && !peer.link.is_usable(clock) {
+                silent_ms = silent_ms.max(clock.election_timeout_ms);
+            }
             (member.node.0, member.incarnation.0, silent_ms)
         });
         let message = PingMessage::Pong {
@@ -218,19 +264,54 @@ impl Pings {
         })
     }
 
-    /// Whether a recent pong of `reporter` says that `member` responds to its pings.
-    pub(crate) fn has_reached(
+    /// Whether the link from `reporter` to `member` is [usable](link_quality). This node knows that
+    /// of its own links, and the leader also from a recent pong of `reporter`.
+    pub(crate) fn is_link_usable(
         &self,
         reporter: MemberId,
         member: MemberId,
         local: &LocalNode,
     ) -> bool {
-        let timeout_ms = ticks_to_millis(local.timeouts_to_ticks(1));
+        let clock = link_clock(local);
+        if reporter == local.me() {
+            let peer = self.peers.get(&member);
+            return peer.is_some_and(|peer| peer.link.is_usable(clock));
+        }
+
         let reported_ms = self
             .peers
             .get(&reporter)
             .and_then(|peer| peer.reported_silence_ms(member));
-        self.is_responsive(reporter, local) && reported_ms.is_some_and(|ms| ms < timeout_ms)
+        self.is_responsive(reporter, local)
+            && reported_ms.is_some_and(|ms| ms < clock.election_timeout_ms)
+    }
+
+    /// Whether small packets of this node reach `member`, but large ones do not.
+    pub(crate) fn loses_large_packets(&self, member: MemberId) -> bool {
+        let peer = self.peers.get(&member);
+        peer.is_some_and(|peer| peer.link.loses_large_packets())
+    }
+
+    /// Says why the links to members that still respond are not usable.
+    pub(crate) fn link_problems(&self, local: &LocalNode) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (MemberId { node, .. }, peer) in &self.peers {
+            if self.awake_ms - peer.responded_at_ms >= silence_threshold_ms(local) {
+                continue;
+            }
+
+            if let Some(round_trip_ms) = peer.link.slow_round_trip_ms() {
+                let max_ms = link_clock(local).round_trip_max_ms();
+                problems.push(Problem::other(format!(
+                    "a round trip to node {node} takes {round_trip_ms} ms, but elections are reliable only up to {max_ms} ms; fix the link, or raise the election timeout"
+                )));
+            } else if peer.link.loses_large_packets() {
+                problems.push(Problem::other(format!(
+                    "small packets reach node {node}, but large ones do not; check the MTU of the link"
+                )));
+            }
+        }
+        problems
     }
 
     /// How long `member` has been silent in milliseconds, as seen by each responsive voter and by
@@ -255,6 +336,13 @@ pub(crate) fn silence_threshold_ms(local: &LocalNode) -> u64 {
     2 * ticks_to_millis(local.timeouts_to_ticks(1))
 }
 
+fn link_clock(local: &LocalNode) -> LinkClock {
+    LinkClock {
+        now_ms: ticks_to_millis(local.now_ticks),
+        election_timeout_ms: ticks_to_millis(local.timeouts_to_ticks(1)),
+    }
+}
+
 fn ping_interval_ms(local: &LocalNode) -> u64 {
     silence_threshold_ms(local) / 4
 }
@@ -262,6 +350,7 @@ fn ping_interval_ms(local: &LocalNode) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Action;
     use crate::components::testing::{
         Actions, ELECTION_TIMEOUT_TICKS, corrupt_node, member, node, take_action_summaries, voters,
     };
@@ -300,6 +389,33 @@ mod tests {
         };
         assert_eq!(receive_pong(0), None);
         assert_eq!(receive_pong(1), Some(700));
+    }
+
+    #[test]
+    fn link_is_usable_only_after_the_pong_for_a_probe() {
+        let local = node(1);
+        let mut pings = Pings::default();
+        let mut out = Actions::new();
+        pings.send_pings(&[member(2)], Index(1), &local, &mut out);
+
+        let mut usable_after_each_pong = Vec::new();
+        for action in std::mem::take(&mut out) {
+            let Action::Send { message, .. } = action else {
+                panic!("pings only send messages");
+            };
+            let (kind, body) = message.encode();
+            let received = PeerMessage::decode(kind, body.concat().into()).unwrap();
+            if let PeerMessage::Ping(PingMessage::Ping { boot, sent_ms }) = received {
+                let pong = PingMessage::Pong {
+                    boot,
+                    sent_ms,
+                    silences: Vec::new(),
+                };
+                pings.receive(member(2), pong, &PeerAddresses::default(), &local, &mut out);
+                usable_after_each_pong.push(pings.is_link_usable(member(1), member(2), &local));
+            }
+        }
+        assert_eq!(usable_after_each_pong, [false, true]);
     }
 
     #[test]
