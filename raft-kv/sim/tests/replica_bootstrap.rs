@@ -374,6 +374,7 @@ fn an_impostor_does_not_make_a_member_look_wiped() {
         initial_members: initial_members(1..=3),
         known_incarnations: [(NodeId(2), stray.incarnation)].into(),
         restored: None,
+        clock_micros: None,
     };
     let asks = |world: &mut World| {
         let message = BootstrapMessage::Hello(hello.clone());

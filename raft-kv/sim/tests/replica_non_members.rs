@@ -206,6 +206,7 @@ fn send_forged_bootstrap_messages(replica: &mut TestReplica, from: MemberId) {
         from,
         initial_members: [(from.node, "evil:1".to_owned())].into(),
         restored: None,
+        clock_micros: None,
         known_incarnations: [(from.node, from.incarnation)].into(),
     });
     for message in [formed, hello] {

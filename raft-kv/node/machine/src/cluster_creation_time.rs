@@ -5,13 +5,15 @@
 //! faster than revisions and terms, so it is above all their numbers. It stays below 2⁵³, so a
 //! double holds it exactly. Revisions use a coarser unit: see [`time_to_revision`].
 //!
-//! The data directories are created at different times, but all nodes must use the same time. So
-//! each directory's incarnation contains its creation time, and all members know the incarnations
-//! in the initial membership.
+//! All nodes must use the same time, so it is part of the initial membership, which they all know.
+//! Each member's incarnation contains the time at which its data directory was created. That is
+//! enough for a new cluster, whose nodes create their directories when they start. A restored
+//! directory may wait for months, so a restored cluster [records](with_formation_time) when it has
+//! formed.
 
 use std::time::SystemTime;
 
-use raft_core::{Incarnation, Membership};
+use raft_core::{Incarnation, Membership, NodeId};
 
 /// The number of random low bits in an incarnation. The other bits are the time in milliseconds.
 const INCARNATION_RANDOM_BITS: u32 = 21;
@@ -19,6 +21,9 @@ const INCARNATION_RANDOM_BITS: u32 = 21;
 const START_OF_2025_UNIX_MS: u64 = 1_735_689_600_000;
 /// The lowest incarnation that contains a creation time. Lower ones are entirely random.
 const TIMESTAMPED_INCARNATION_MIN: u64 = START_OF_2025_UNIX_MS << INCARNATION_RANDOM_BITS;
+
+/// The first time that is too late for an incarnation, in the year 2248.
+const MICROS_END: u64 = (1 << (u64::BITS - INCARNATION_RANDOM_BITS)) * 1000;
 
 /// The first revision with 15 digits. Some etcd clients round such revisions, because Lua prints
 /// only 14 digits.
@@ -52,22 +57,73 @@ pub fn directory_created_micros(incarnation: Incarnation) -> u64 {
     (incarnation.0 >> INCARNATION_RANDOM_BITS) * 1000
 }
 
-/// The creation time of a cluster: the median of its initial members' times, so that a minority of
-/// wrong clocks does no harm.
+/// Converts the reading of a clock to microseconds since 1970. 0 if the clock is not set.
+#[must_use]
+pub fn clock_micros(time: SystemTime) -> u64 {
+    directory_created_micros(incarnation_at(time, 0))
+}
+
+/// The creation time of a cluster: when it has formed, if that is recorded, but at least the median
+/// of the times at which its directories were created.
 #[must_use]
 pub fn cluster_created_micros(initial_membership: &Membership) -> u64 {
     let members = initial_membership.members();
-    let mut times: Vec<_> = members
-        .map(|(id, _)| directory_created_micros(id.incarnation))
-        .collect();
+    let directories = median(members.map(|(id, _)| directory_created_micros(id.incarnation)));
+
+    match initial_membership.removed() {
+        [NodeId(formed)] if *formed < MICROS_END => directories.max(*formed),
+        _ => directories,
+    }
+}
+
+/// Records in an initial membership when its cluster forms: at the median of `clocks`, which has
+/// the [reading](clock_micros) of each member.
+///
+/// The time takes the place of a removed node, because no node is removed before a cluster exists.
+/// So the cluster id covers the time, and every file and message with that membership carries it.
+///
+/// # Panics
+/// If `clocks` is empty.
+#[must_use]
+pub fn with_formation_time(
+    initial_membership: Membership,
+    clocks: impl Iterator<Item = u64>,
+) -> Membership {
+    let mut formed = median(clocks);
+    if formed == 0 {
+        return initial_membership;
+    }
+
+    // A membership is invalid if it lists a member as removed.
+    while initial_membership.member(NodeId(formed)).is_some() {
+        formed = formed.wrapping_add(1).max(1);
+    }
+    with_removed(&initial_membership, vec![NodeId(formed)])
+}
+
+/// Returns the membership with which the core of a cluster starts. It has no formation time.
+#[must_use]
+pub fn without_formation_time(initial_membership: &Membership) -> Membership {
+    with_removed(initial_membership, Vec::new())
+}
+
+fn with_removed(membership: &Membership, removed: Vec<NodeId>) -> Membership {
+    let mut parts = membership.to_parts();
+    parts.removed = removed;
+    Membership::from_parts(parts).expect("no member is listed as removed")
+}
+
+/// The median of the members' times, with which a minority of wrong clocks does no harm.
+fn median(times: impl Iterator<Item = u64>) -> u64 {
+    let mut times: Vec<_> = times.collect();
     times.sort_unstable();
     times.swap_remove(times.len() / 2)
 }
 
 /// Converts a creation time to a revision, for a store that was restored at `revision`.
 ///
-/// The revision counts units of 10 µs since 2025. But release 0.1.0 counted microseconds since
-/// 1970, and revisions must never decrease. So a store that has reached 10¹⁴ keeps that rule.
+/// The revision counts units of 10 µs since 2025. A store that has reached 10¹⁴ may have
+/// counted microseconds since 1970. It keeps that rule, because revisions must never decrease.
 #[must_use]
 pub fn time_to_revision(time: u64, revision: u64) -> u64 {
     if revision >= SHORT_REVISIONS_END {
@@ -81,14 +137,14 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use raft_core::{MemberId, NodeId};
+    use raft_core::MemberId;
 
     use super::*;
 
     const NOW: u64 = 1_800_000_000;
 
-    /// The time of a cluster whose directories were created at these Unix times.
-    fn created_at(seconds: &[u64]) -> u64 {
+    /// The initial membership of a cluster whose directories were created at these Unix times.
+    fn membership(seconds: &[u64]) -> Membership {
         let voters = (1..).zip(seconds).map(|(node, seconds)| {
             let time = SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds);
             let member = MemberId {
@@ -97,7 +153,30 @@ mod tests {
             };
             (member, Bytes::new())
         });
-        cluster_created_micros(&Membership::of_voters(voters).unwrap())
+        Membership::of_voters(voters).unwrap()
+    }
+
+    fn created_at(seconds: &[u64]) -> u64 {
+        cluster_created_micros(&membership(seconds))
+    }
+
+    #[test]
+    fn formation_time_counts_unless_most_clocks_are_behind_or_implausible() {
+        let restored = membership(&[NOW - 90, NOW - 60, NOW - 30]);
+        for (clocks, expected) in [
+            ([NOW, NOW + 1, NOW + 2], NOW + 1),
+            ([2 * NOW, NOW, NOW], NOW),
+            ([0, NOW, NOW], NOW),
+            ([0, 0, NOW], NOW - 60),
+            ([NOW - 99, NOW - 99, NOW], NOW - 60),
+            ([10 * NOW, 10 * NOW, NOW], NOW - 60),
+        ] {
+            let micros = clocks.into_iter().map(|seconds| seconds * 1_000_000);
+            let formed = with_formation_time(restored.clone(), micros);
+
+            assert_eq!(cluster_created_micros(&formed), expected * 1_000_000);
+            assert_eq!(without_formation_time(&formed), restored);
+        }
     }
 
     #[test]

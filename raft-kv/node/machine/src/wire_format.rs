@@ -28,6 +28,10 @@
 //!
 //! A learner with the incarnation 0 was added before its node ran.
 //!
+//! No node is removed in the first membership of a cluster. In a restored cluster, that list may
+//! have one element instead: the time at which the cluster has formed, in microseconds since 1970.
+//! The memberships of its snapshots and entries lack that element.
+//!
 //! The **context** of a member is its address. More follows only for a standby, and while the
 //! leader must not replace a voter: a zero byte, version 1, and these fields in packed form:
 //!

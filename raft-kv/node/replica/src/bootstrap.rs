@@ -31,12 +31,18 @@
 //!
 //! A node may learn that the cluster exists without it: a member responds to its hello, or refuses
 //! its connection. Then it gives no more promises, and waits to be added.
+//!
+//! The first membership of a restored cluster also has the [time](with_formation_time) at which it
+//! forms, from which its revisions and fencing tokens count. Each node would find another time, so
+//! only the node with the lowest id starts such a cluster. It announces the membership once that is
+//! durable, and the others start from its announcement.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Incarnation, MemberId, Membership, NodeId};
+use raft_node_machine::cluster_creation_time::with_formation_time;
 use raft_node_machine::wire::{RestoredState, cluster_id};
 use raft_node_protocol::{Problem, ProblemKind};
 
@@ -168,6 +174,7 @@ fn first_membership(
 struct LastHello {
     incarnation: Incarnation,
     known_incarnations: BTreeMap<NodeId, Incarnation>,
+    clock_micros: Option<u64>,
     silent_ticks: u32,
 }
 
@@ -185,6 +192,8 @@ pub struct Bootstrap {
     me: MemberId,
     initial_members: NodeAddresses,
     restored: Option<RestoredState>,
+    /// This node's wall clock in microseconds since 1970, or 0 if it is not set.
+    clock_micros: u64,
     hellos: BTreeMap<NodeId, LastHello>,
     mismatches: BTreeMap<NodeId, ConfigMismatch>,
     hello_interval_ticks: u32,
@@ -211,6 +220,7 @@ impl Bootstrap {
             me,
             initial_members,
             restored,
+            clock_micros: 0,
             hellos: BTreeMap::new(),
             mismatches: BTreeMap::new(),
             // Use at least one tick, or a hello would always be due.
@@ -236,6 +246,11 @@ impl Bootstrap {
     /// a member.
     pub fn delay_start(&mut self, ticks: u32) {
         self.start_delay_ticks = self.start_delay_ticks.max(ticks);
+    }
+
+    /// Sets this node's wall clock, in microseconds since 1970.
+    pub fn set_clock(&mut self, micros: u64) {
+        self.clock_micros = micros;
     }
 
     /// Advances the hello timer and the start delay, and expires the mismatches of silent nodes.
@@ -277,6 +292,7 @@ impl Bootstrap {
             from: self.me,
             initial_members: self.initial_members.clone(),
             restored: self.restored,
+            clock_micros: self.restored.map(|_| self.clock_micros),
             known_incarnations: self.known_incarnations(),
         })
     }
@@ -295,6 +311,7 @@ impl Bootstrap {
             let last = LastHello {
                 incarnation: hello.from.incarnation,
                 known_incarnations: hello.known_incarnations,
+                clock_micros: hello.clock_micros,
                 silent_ticks: 0,
             };
             let has_news = self
@@ -399,7 +416,17 @@ impl Bootstrap {
         }
 
         let membership = first_membership(&self.initial_members, |node| known.get(&node).copied());
-        Verdict::Bootstrap(membership.expect("`new` has checked these nodes and addresses"))
+        let membership = membership.expect("`new` has checked these nodes and addresses");
+        if self.restored.is_none() {
+            return Verdict::Bootstrap(membership);
+        }
+        if self.initial_members.keys().next() != Some(&self.me.node) {
+            return Verdict::Wait;
+        }
+
+        let others = self.hellos.values().filter_map(|last| last.clock_micros);
+        let clocks = others.chain([self.clock_micros]);
+        Verdict::Bootstrap(with_formation_time(membership, clocks))
     }
 
     /// Describes why the bootstrap has not finished yet, for the status and the log.
@@ -462,6 +489,13 @@ impl Bootstrap {
     fn describe_mismatch(&self, hello: &Hello) -> Option<Problem> {
         let theirs = &hello.initial_members;
         if *theirs == self.initial_members {
+            // A node that sends no clock would not use the time at which the cluster forms.
+            if self.restored.is_some() && hello.restored.is_some() && hello.clock_micros.is_none() {
+                return Some(Problem::other(
+                    "it runs an older release; start all restored nodes with the same release",
+                ));
+            }
+
             // The lists are equal, so only the restored states can differ.
             let what = compare_restored_states(self.restored, hello.restored)?;
             return Some(ProblemKind::RestoredDifferently.with_text(format!(
@@ -529,7 +563,7 @@ fn compare_restored_states(
             here.file.last.index, there.file.last.index
         ));
     }
-    Some("the same backup was restored with another revision jump or choice of access, or by another release".into())
+    Some("the same backup was restored with another revision jump or choice of access or leases, or by another release".into())
 }
 
 /// Displays node ids as "node 1" or "nodes 1, 2".

@@ -49,9 +49,12 @@
 //! | 1 | hello | packed: node `u64`, incarnation `u64`; list of first members (node `u64`, address); list of nodes that the sender has heard from (node `u64`, incarnation `u64`); at most 128 elements in total, addresses at most 1024 bytes |
 //! | 2 | formed | cluster 16; the entry of the current membership in the sender's log (index 8, term 8); length 4 and first membership; length 4 and current membership |
 //! | 3 | hello of a restored node | the restored state: the backup's file and the file of the restored state, each as last entry (index 8, term 8), length 8, checksum 4; then as message 1 |
+//! | 4 | hello of a restored node with its clock | the restored state as in message 3; the sender's wall clock 8, in microseconds since 1970, or 0 if it is not set; then as message 1 |
 //!
 //! The restored state is the state that a restored cluster starts with. Nodes bootstrap a cluster
-//! together only if they all have the same one, or none.
+//! together only if they all have the same one, or none. A restored node sends message 4, and does
+//! not bootstrap with a node that sends message 3. The restored node with the lowest id puts the
+//! median of all clocks into the first membership, and the others wait for its message 2.
 //!
 //! # Fetch message
 //!

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
+use raft_node_machine::cluster_creation_time::cluster_created_micros;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 use raft_node_replica::bootstrap::{Bootstrap, BootstrapError, Formed, NodeAddresses, Verdict};
 
@@ -69,7 +70,7 @@ fn nodes_with_different_restored_states_do_not_bootstrap() {
         match message {
             None => {
                 assert!(matches!(one.verdict(), Verdict::Bootstrap(_)));
-                assert_eq!(one.verdict(), two.verdict());
+                assert_eq!(two.verdict(), Verdict::Wait);
             }
             Some(message) => {
                 assert_eq!(
@@ -119,4 +120,75 @@ fn restored_node_fails_to_bootstrap_if_a_cluster_already_runs() {
     }
     let wiped = new(None).on_existing_cluster(&formed).unwrap_err();
     assert!(matches!(wiped, BootstrapError::OtherIncarnation { .. }));
+}
+
+/// Creates the nodes of a restored cluster.
+fn restored_nodes(count: u64) -> Vec<Bootstrap> {
+    let address = |node| (NodeId(node), format!("host-{node}:1"));
+    let list: NodeAddresses = (1..=count).map(address).collect();
+    let start = |node| {
+        let member = MemberId {
+            node: NodeId(node),
+            incarnation: Incarnation(node),
+        };
+        Bootstrap::new(member, list.clone(), Some(restored_state(1, 100)), 1).unwrap()
+    };
+    (1..=count).map(start).collect()
+}
+
+/// Sets the clocks of `nodes`, and lets them exchange hellos until they know each other.
+fn exchange_hellos(nodes: &mut [Bootstrap], clocks: &[u64]) {
+    for _ in 0..3 {
+        for (from, &clock) in clocks.iter().enumerate() {
+            nodes[from].set_clock(clock);
+            nodes[from].tick(1);
+            let hello = nodes[from].next_hello().unwrap();
+            for to in &mut *nodes {
+                to.on_hello(hello.clone());
+            }
+        }
+    }
+}
+
+#[test]
+fn restored_nodes_agree_on_the_time_at_which_the_last_of_them_has_started() {
+    const EARLIER: u64 = 1_800_000_000_000_000;
+    const NOW: u64 = EARLIER + 86_400_000_000;
+    let mut nodes = restored_nodes(3);
+    exchange_hellos(&mut nodes[..2], &[EARLIER, EARLIER]);
+    assert_eq!(nodes[0].verdict(), Verdict::Wait);
+
+    // The clock of the node that starts the cluster is far ahead.
+    exchange_hellos(&mut nodes, &[2 * NOW, NOW, NOW - 5]);
+
+    let Verdict::Bootstrap(membership) = nodes[0].verdict() else {
+        panic!("{}", nodes[0].wait_reason());
+    };
+    assert_eq!(cluster_created_micros(&membership), NOW);
+    let formed = Formed {
+        cluster: cluster_id(&membership),
+        initial_membership: membership.clone(),
+        current_membership: membership.clone(),
+        current_membership_at: LogId::new(100, 1),
+    };
+    for other in &nodes[1..] {
+        assert_eq!(other.verdict(), Verdict::Wait);
+        let verdict = other.on_existing_cluster(&formed).unwrap();
+        assert_eq!(verdict, Verdict::Bootstrap(membership.clone()));
+    }
+}
+
+#[test]
+fn restored_node_does_not_bootstrap_with_a_node_that_sends_no_clock() {
+    let mut nodes = restored_nodes(2);
+    exchange_hellos(&mut nodes, &[0, 0]);
+    nodes[1].tick(1);
+    let mut hello = nodes[1].next_hello().unwrap();
+    hello.clock_micros = None;
+
+    nodes[0].on_hello(hello);
+
+    assert_eq!(nodes[0].verdict(), Verdict::Wait);
+    let why = nodes[0].wait_reason().text;
+    assert!(why.contains("with the same release"), "{why}");
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raft_core::{Identity, Index, NodeId};
 use raft_net_tcp::advanced::Secured;
@@ -354,6 +354,7 @@ fn start_loaded_node<S: Service>(
     if !is_loopback_only(config, local_addr) {
         replica.delay_bootstrap();
     }
+    replica.set_wall_clock(SystemTime::now());
 
     let (inbox, receivers) = inbox();
     let dir = &config.data_dir;

@@ -46,7 +46,7 @@ impl Leadership {
 
     /// Returns a fencing token: a number that is higher for each later leader. The token is the
     /// term plus the cluster's creation time, so it also rises in a restored or new cluster, whose
-    /// terms restart at 1. That requires most nodes to have a correct clock when they are set up.
+    /// terms restart at 1. That requires most nodes to have a correct clock when the cluster forms.
     #[must_use]
     pub fn fencing_token(&self) -> u64 {
         self.view.borrow().created_at.saturating_add(self.term.0)

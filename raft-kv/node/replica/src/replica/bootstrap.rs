@@ -4,7 +4,10 @@
 //! The node sends no message for the new cluster until the first membership and the initial state
 //! are durable on its disk.
 
+use std::time::SystemTime;
+
 use raft_core::{Boot, Index, LogId, MemberId, Membership, Raft, Snapshot, StartError, tuning};
+use raft_node_machine::cluster_creation_time::{clock_micros, without_formation_time};
 use raft_node_machine::wire::{RestoredState, SnapshotHead, cluster_id};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::{Problem, ProblemKind};
@@ -119,6 +122,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let redial_ticks = 5 * self.local.config.core.heartbeat_ticks;
         if let ClusterPhase::Bootstrapping(bootstrap) = &mut self.local.phase {
             bootstrap.delay_start(redial_ticks.max(RECONNECT_WAIT_TICKS_MIN));
+        }
+    }
+
+    /// Sets the wall clock, from which a restored cluster takes its creation time. Call this at the
+    /// start, and again with each tick until the cluster exists.
+    pub fn set_wall_clock(&mut self, now: SystemTime) {
+        if let ClusterPhase::Bootstrapping(bootstrap) = &mut self.local.phase {
+            bootstrap.set_clock(clock_micros(now));
         }
     }
 
@@ -282,12 +293,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let last = restored.file.last;
         let head = SnapshotHead {
             cluster: self.local.identity.cluster,
-            initial_membership: initial_membership.clone(),
             snapshot: Snapshot {
                 last,
-                membership: initial_membership,
+                membership: without_formation_time(&initial_membership),
                 membership_at: last,
             },
+            initial_membership,
         };
 
         // The core starts only when this snapshot is durable, because its log continues from it.

@@ -18,6 +18,8 @@ const HELLO: u8 = 1;
 const FORMED: u8 = 2;
 /// The message kind of a hello that also carries the initial state of a restored cluster.
 const RESTORED_HELLO: u8 = 3;
+/// Like [`RESTORED_HELLO`], but with the sender's clock.
+const RESTORED_HELLO_WITH_CLOCK: u8 = 4;
 
 #[derive(Serialize, Deserialize)]
 struct PackedHello {
@@ -36,11 +38,18 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
 
     match message {
         BootstrapMessage::Hello(hello) => {
-            let kind = hello.restored.map_or(HELLO, |_| RESTORED_HELLO);
+            let kind = match (hello.restored, hello.clock_micros) {
+                (None, _) => HELLO,
+                (Some(_), None) => RESTORED_HELLO,
+                (Some(_), Some(_)) => RESTORED_HELLO_WITH_CLOCK,
+            };
             out.put_slice(&[kind, 0, 0]);
             if let Some(restored) = &hello.restored {
                 put_snapshot_file(&mut out, &restored.source);
                 put_snapshot_file(&mut out, &restored.file);
+                if let Some(clock_micros) = hello.clock_micros {
+                    out.put_u64_le(clock_micros);
+                }
             }
 
             let hello = PackedHello {
@@ -78,7 +87,7 @@ pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
 
     let restored = match kind {
         HELLO => None,
-        RESTORED_HELLO => Some(RestoredState {
+        RESTORED_HELLO | RESTORED_HELLO_WITH_CLOCK => Some(RestoredState {
             source: read_snapshot_file(&mut reader)?,
             file: read_snapshot_file(&mut reader)?,
         }),
@@ -100,6 +109,12 @@ pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
         }
     };
 
+    let clock_micros = if kind == RESTORED_HELLO_WITH_CLOCK {
+        Some(reader.u64()?)
+    } else {
+        None
+    };
+
     // The limit is doubled, because a hello has two lists of members.
     let hello: PackedHello = unpack(FORMAT_NAME, &reader.take_rest(), 2 * MEMBERS_MAX)?;
     let known = hello.known.into_iter();
@@ -110,6 +125,7 @@ pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
         },
         initial_members: hello.initial_members.into_validated()?,
         restored,
+        clock_micros,
         known_incarnations: known
             .map(|(node, incarnation)| (NodeId(node), Incarnation(incarnation)))
             .collect(),

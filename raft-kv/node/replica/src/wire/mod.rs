@@ -101,6 +101,9 @@ pub struct Hello {
     pub initial_members: BTreeMap<NodeId, String>,
     /// The restored state that the cluster starts with. None for an empty state.
     pub restored: Option<RestoredState>,
+    /// The sender's wall clock in microseconds since 1970, or 0 if it is not set. Only a restored
+    /// node sends it.
+    pub clock_micros: Option<u64>,
     /// The initial members that have sent a hello to the sender, and the sender itself, with their
     /// incarnations. If it contains all of them, it is the sender's promise.
     pub known_incarnations: BTreeMap<NodeId, Incarnation>,

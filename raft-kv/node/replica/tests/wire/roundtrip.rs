@@ -154,6 +154,7 @@ proptest! {
             from,
             initial_members,
             known_incarnations,
+            clock_micros: (node % 4 == 0).then_some(incarnation),
             restored: (node % 2 == 0).then(|| RestoredState {
                 source: SnapshotFile {
                     last: LogId::new(node, incarnation),

@@ -30,7 +30,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raft_core::{ProposalId, RoleName};
 use raft_log::Reader;
@@ -308,6 +308,9 @@ impl<S: Service> NodeLoop<S> {
         self.node
             .replica
             .set_cpu_wait(self.node.cpu_monitor.cpu_wait());
+        if self.node.replica.initial_membership().is_none() {
+            self.node.replica.set_wall_clock(SystemTime::now());
+        }
         let elapsed = self.node.replica.advance(now);
 
         self.check_for_successor()?;

@@ -84,12 +84,13 @@ fn restored() -> RestoredState {
     }
 }
 
-fn hello(restored: Option<RestoredState>) -> BootstrapMessage {
+fn hello(restored: Option<RestoredState>, clock_micros: Option<u64>) -> BootstrapMessage {
     BootstrapMessage::Hello(Hello {
         from: member(1, 300),
         initial_members: [(NodeId(1), "a:1".into()), (NodeId(2), "b:2".into())].into(),
         known_incarnations: [(NodeId(2), Incarnation(34))].into(),
         restored,
+        clock_micros,
     })
 }
 
@@ -104,8 +105,15 @@ pub(super) fn backups() -> Vec<Sample> {
     };
     vec![
         (
+            "hello of a restored node with its clock",
+            Value::Bootstrap(hello(Some(restored), Some(0x0102))),
+            "01 04 0000 7800000000000000 0300000000000000 0002000000000000 efbeadde \
+                c800000000000000 0100000000000000 0102000000000000 0df0adba 0201000000000000 \
+                01 ac02 02 01 03613a31 02 03623a32 01 02 22",
+        ),
+        (
             "hello of a restored node",
-            Value::Bootstrap(hello(Some(restored))),
+            Value::Bootstrap(hello(Some(restored), None)),
             "01 03 0000 7800000000000000 0300000000000000 0002000000000000 efbeadde \
                 c800000000000000 0100000000000000 0102000000000000 0df0adba \
                 01 ac02 02 01 03613a31 02 03623a32 01 02 22",
@@ -146,7 +154,7 @@ pub(super) fn bootstrap_and_metadata() -> Vec<Sample> {
     vec![
         (
             "hello",
-            Value::Bootstrap(hello(None)),
+            Value::Bootstrap(hello(None, None)),
             "01 01 0000 01 ac02 02 01 03613a31 02 03623a32 01 02 22",
         ),
         (
