@@ -11,7 +11,8 @@ use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapsho
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
 use raft_kv::client::{Client, LeaseError, WatchError};
 use raft_kv::{Server, ServerConfig};
-use raft_kv_api::{Command, Operation, Put, Reply, SessionReply};
+use raft_kv_api::{Command, Grant, KeyRange, KeyValue, Operation, Put, Reply, SessionReply};
+use raft_kv_client::raw::write;
 use raft_kv_state::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
 use raft_kv_state::{Settings, Store, StoreSessions, with_sessions};
 use raft_log::advanced::SnapshotEncoder;
@@ -551,6 +552,148 @@ async fn a_restore_never_reuses_a_fencing_token_or_lease_or_continues_a_watch() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn directories_that_were_restored_earlier_give_higher_fencing_tokens_if_they_start_later() {
+    let home = tempfile::tempdir().unwrap();
+    let backup = home.path().join("backup.snap");
+    std::fs::write(&backup, backup_bytes()).unwrap();
+    let mut spare = Nodes::new(3);
+    for id in 1..=3 {
+        let node = spare.config(id).node;
+        let options = RestoreOptions::new(&backup, id, node.data_dir, node.cluster);
+        restore(&options).unwrap();
+    }
+    // Most nodes of the spare cluster are already running, and wait for the last one.
+    spare.start_node(1).await;
+    spare.start_node(2).await;
+
+    let (production, client) = restored_cluster(&backup, home.path(), 1).await;
+    let old_token = client.put("lock", "").await.unwrap().revision;
+    stop(&production[0]).await;
+    spare.start_node(3).await;
+
+    let client = spare.client();
+    let token = client.put("lock", "").await.unwrap().revision;
+    assert!(token > old_token, "{token} after {old_token}");
+    let of_all = async || {
+        let comparison = client.compare_states().await.ok();
+        comparison.filter(|comparison| comparison.not_compared == 0)
+    };
+    assert!(wait_for_some(of_all).await.is_equal());
+    spare.stop_all().await;
+}
+
+/// Leases with their TTL in seconds, and their keys.
+const LEASES: [(u64, u64, &[&str]); 6] = [
+    (0xa1, 299, &["service/web", "short-lock/a1"]),
+    (0xa2, 299, &[]),
+    (0xb1, 300, &["cache/page", "cache/b2"]),
+    (0xb2, 300, &[]),
+    (0xc1, 3600, &["deploy/c1-7", "job/state"]),
+    (0xc2, 3600, &["leader/c2", "reboot/limit=2/c2"]),
+];
+
+/// Writes a backup with [`LEASES`].
+async fn save_backup_with_leases(home: &Path) -> PathBuf {
+    let (server, client) = cluster_of_one(&home.join("old")).await;
+    client.put("plain", "").await.unwrap();
+    for (lease, seconds, keys) in LEASES {
+        let ttl_ms = seconds * 1000;
+        let grant = Operation::Grant(Grant { ttl_ms, lease });
+        write(&client, grant).await.unwrap();
+        for &key in keys {
+            let put = Put {
+                lease,
+                ..Put::new(key, "")
+            };
+            write(&client, Operation::Put(put, vec![])).await.unwrap();
+        }
+    }
+
+    let backup = home.join("backup.snap");
+    server.backup(&backup).await.unwrap();
+    stop(&server).await;
+    backup
+}
+
+/// Restores a backup with `raft-kv restore`. Returns its output, and the keys and leases of the new
+/// cluster.
+async fn restore_and_list(backup: &Path, flags: &[&str]) -> (String, Vec<String>, Vec<u64>) {
+    let mut nodes = Nodes::new(1);
+    let node = nodes.config(1).node;
+    let mut command = binary_harness::command();
+    command.arg("restore").arg(backup).args(flags);
+    command.args(["--id", "1", "--cluster", &format!("1={}", node.cluster[&1])]);
+    let output = command
+        .arg("--data-dir")
+        .arg(node.data_dir)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    nodes.start_node(1).await;
+    let client = nodes.client();
+    let listed = client.range(KeyRange::prefix("")).await.unwrap();
+    let name = |kv: &KeyValue| String::from_utf8(kv.key.to_vec()).unwrap();
+    let keys = listed.kvs.iter().map(name).collect();
+    let mut leases = Vec::new();
+    for (lease, _, _) in LEASES {
+        match client.keep_alive(lease).await {
+            Ok(_) => leases.push(lease),
+            Err(error) => assert_eq!(error, LeaseError::Ended),
+        }
+    }
+    nodes.stop_all().await;
+    (String::from_utf8(output.stdout).unwrap(), keys, leases)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_ends_short_leases_and_all_locks_unless_it_is_told_to_keep_them() {
+    let home = tempfile::tempdir().unwrap();
+    let backup = save_backup_with_leases(home.path()).await;
+
+    let (report, keys, leases) = restore_and_list(&backup, &[]).await;
+    assert_eq!(keys, ["cache/b2", "cache/page", "job/state", "plain"]);
+    assert_eq!(leases, [0xb1, 0xb2, 0xc1]);
+    let names: Vec<&str> = report
+        .lines()
+        .filter_map(|line| line.strip_prefix("ended the lock or election "))
+        .collect();
+    assert_eq!(names, ["deploy", "leader", "reboot", "short-lock"]);
+    assert!(report.contains("3 leases and deleted 5 keys"), "{report}");
+    assert!(report.contains("stop the holders"), "{report}");
+
+    let (report, keys, leases) = restore_and_list(&backup, &["--keep-leases"]).await;
+    assert_eq!((keys.len(), leases.len()), (9, LEASES.len()));
+    assert!(!report.contains("stop the holders"), "{report}");
+}
+
+#[cfg(feature = "etcd")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_migration_from_etcd_keeps_all_leases_and_locks() {
+    let home = tempfile::tempdir().unwrap();
+    let backup = save_backup_with_leases(home.path()).await;
+    // A node stands in for etcd.
+    let mut etcd = Nodes::new(1);
+    let node = etcd.config(1).node;
+    let address = node.cluster[&1].clone();
+    let mut options = RestoreOptions::new(backup, 1, node.data_dir, node.cluster);
+    options.keep_leases = true;
+    restore(&options).unwrap();
+    etcd.start_node(1).await;
+    with_timeout(etcd.running[&1].ready()).await.unwrap();
+    let migrated = home.path().join("etcd.snap");
+    let mut command = binary_harness::command();
+    command.args(["from-etcd", &address, "--without-users", "--out"]);
+    let output = tokio::task::block_in_place(|| command.arg(&migrated).output().unwrap());
+    assert!(output.status.success(), "{output:?}");
+    etcd.stop_all().await;
+
+    let (_, keys, leases) = restore_and_list(&migrated, &[]).await;
+
+    assert_eq!((keys.len(), leases.len()), (9, LEASES.len()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_whose_revision_is_ahead_of_the_clock_needs_a_revision_jump() {
     let home = tempfile::tempdir().unwrap();
     let path = |name: &str| home.path().join(name);
@@ -585,11 +728,11 @@ async fn a_backup_whose_revision_is_ahead_of_the_clock_needs_a_revision_jump() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fencing_tokens_keep_rising_after_a_restore_by_release_0_1_0() {
+async fn fencing_tokens_keep_rising_in_a_store_with_long_revisions() {
     let home = tempfile::tempdir().unwrap();
     let backup_of = |cluster: usize| home.path().join(format!("{cluster}.snap"));
     std::fs::write(backup_of(0), backup_bytes()).unwrap();
-    // Release 0.1.0 has restored the first backup a minute ago.
+    // A store that counts microseconds since 1970 was restored from the first backup a minute ago.
     let mut highest = (UNIX_EPOCH.elapsed().unwrap().as_secs() - 60) * 1_000_000;
 
     // The first backup needs the documented jump. A backup with long revisions needs none.

@@ -5,9 +5,11 @@
 
 #[cfg(feature = "etcd")]
 pub mod etcd;
+mod leases_and_locks;
 mod restore;
 
 pub use bytes::Bytes;
+pub use leases_and_locks::EndedLeases;
 pub use raft_core::{ClusterId, Incarnation, Index, LogId, MemberId, Membership, NodeId, Term};
 pub use raft_kv_files::recover::{
     Obstacle, OlderState, RecoverError, Recovered, Report, Unapplied, Unused, UsedDirectory,

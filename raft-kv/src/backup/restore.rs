@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use raft_core::{ClusterId, Incarnation, NodeId};
-use raft_kv_state::backup::{Backup, BackupError, JumpTooFar, Summary};
+use raft_kv_state::StoreImport;
+use raft_kv_state::backup::{Backup, BackupError, BackupState, JumpTooFar, Summary};
 use raft_log::OsFiles;
 use raft_node_disk::{
     DirectoryError, NotRestored, Predecessors, RestoreParams, generate_incarnation, log_options,
@@ -14,6 +15,8 @@ use raft_node_machine::cluster_creation_time;
 use raft_node_replica::addresses;
 use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
+
+use super::leases_and_locks::{EndedLeases, end_short_leases_and_locks};
 
 /// The options of [`restore`].
 #[derive(Clone, Debug)]
@@ -30,13 +33,13 @@ pub struct RestoreOptions {
     pub cluster: BTreeMap<u64, String>,
     /// The minimum increase of the revision, for machines whose clocks are wrong. It must be the
     /// same for every node. If None, the new revision is derived from the clock alone.
-    ///
-    /// Use 10¹⁴ for a backup that is older than a restore by release 0.1.0. From that revision on,
-    /// the clock counts as it did in that release.
     pub revision_jump: Option<u64>,
     /// Whether to disable authentication in the new cluster, so that the data can be read without
     /// certificates. It must be the same for every node.
     pub disable_auth: bool,
+    /// Whether to keep all leases, locks and elections. That is safe only if no client has used the
+    /// old cluster since the backup. It must be the same for every node.
+    pub keep_leases: bool,
     /// The clusters that the new one replaces for good: the cluster of the backup, and any that
     /// were restored from it before. Their nodes halt when they meet this node over TLS, and keep
     /// their data. Leave it empty for a trial restore.
@@ -61,6 +64,7 @@ impl RestoreOptions {
             cluster: cluster.map(|(id, address)| (id, address.into())).collect(),
             revision_jump: None,
             disable_auth: false,
+            keep_leases: false,
             retire: BTreeSet::new(),
         }
     }
@@ -74,12 +78,15 @@ pub struct Restored {
     pub backup: Summary,
     /// The index of the first log entry of the new cluster.
     pub first_index: u64,
-    /// The initial revision of a store, by the clock of this node. The cluster takes the median of
-    /// its members. None for another state machine.
+    /// The initial revision of a store if the cluster formed now, by the clock of this node. None
+    /// for another state machine.
     pub revision: Option<u64>,
     /// Whether the new revision was derived from the clock. If not, a later restore needs a larger
     /// `revision_jump`.
     pub is_from_clock: bool,
+    /// The leases and locks that were ended. Stop the programs that hold these locks before you
+    /// start the cluster. None if the restore keeps everything, or for another state machine.
+    pub ended: Option<EndedLeases>,
     /// Whether authentication is enabled, so that the nodes need TLS.
     pub is_auth_enabled: bool,
     /// The incarnation of the new data directory.
@@ -146,10 +153,12 @@ impl From<NotRestored> for RestoreError {
 /// Creates the data directory of one node. It is complete and durable when this returns. After a
 /// crash, remove the directory and restore again. No node starts with an incomplete state.
 ///
-/// The revisions of a store continue from the time of this call. So they are above those of all
-/// clusters that have run before it, also of earlier restores of the same backup. They stay below
-/// 10¹⁴, unless the backup is already above. After a restore by release 0.1.0, see
-/// [`RestoreOptions::revision_jump`].
+/// The revisions of a store continue from the time at which the new cluster forms. So they are
+/// above those of all clusters that have run before it, also of earlier restores of the same
+/// backup. They stay below 10¹⁴, unless the backup is already above.
+///
+/// Leases below five minutes end, and so do all locks, semaphores and elections, unless the backup
+/// was made from etcd, or [`RestoreOptions::keep_leases`] is set.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -169,12 +178,21 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     let members = addresses(&backup.head.snapshot.membership);
     let predecessors = clusters_to_retire(options, backup.head.cluster, members)?;
 
-    // Take the summary first. Disabling authentication changes the state hash, which the operator
-    // compares with the file's hash.
+    // Take the summary first. The next steps change the state hash, which the operator compares
+    // with the file's hash.
     let summary = backup.summary();
     if options.disable_auth {
         backup.state.disable_auth();
     }
+    // The clients of a migration have stopped, and continue with their leases. Only an imported
+    // store has leases at this index, because a cluster's first entry is its membership.
+    let is_from_etcd = summary.last.index == StoreImport::INDEX;
+    let ended = match &mut backup.state {
+        BackupState::Store(store) if !options.keep_leases && !is_from_etcd => {
+            Some(end_short_leases_and_locks(store))
+        }
+        _ => None,
+    };
     let store = backup.state.store();
     let is_auth_enabled = store.is_some_and(|store| store.rules().is_auth_enabled());
 
@@ -208,6 +226,7 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         is_from_clock: restored
             .revision
             .is_some_and(|jumped_revision| jumped_revision <= revision_from_clock(jumped_revision)),
+        ended,
         is_auth_enabled,
         incarnation: restored.incarnation,
     })

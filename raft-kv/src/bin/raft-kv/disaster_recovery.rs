@@ -5,10 +5,10 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 
 use raft_kv::backup::{
-    BackupError, DirectoryError, RecoverError, RestoreError, RestoreOptions, Restored, recover,
-    restore,
+    BackupError, DirectoryError, EndedLeases, RecoverError, RestoreError, RestoreOptions, Restored,
+    recover, restore,
 };
-use raft_kv_api::host_of;
+use raft_kv_api::{counted, escape, host_of};
 use raft_kv_command_line::advice;
 use raft_kv_command_line::quoting::{quote, quote_path};
 use raft_kv_state::backup::{BackupWriter, is_stdout};
@@ -24,6 +24,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         RestoreOptions::new(flags.snapshot, flags.id, flags.data_dir, flags.cluster.0);
     options.revision_jump = flags.revision_jump;
     options.disable_auth = flags.open_access;
+    options.keep_leases = flags.keep_leases;
     options.retire = flags.retire.into_iter().collect();
 
     let dir = options.data_dir.display().to_string();
@@ -83,9 +84,7 @@ fn write_restore_report(
     match restored.revision {
         Some(revision) if restored.is_from_clock => writeln!(
             out,
-            "revisions continue from about {revision}, by the clock; they are new if the clock is right, \
-             you start no directories of an earlier restore, and the old cluster has stayed below that \
-             number; if release 0.1.0 has restored it since this backup, you need --revision-jump 100000000000000"
+            "revisions continue from the time at which the cluster forms, which is about {revision} now; they are new if the clocks are right"
         )?,
         Some(revision) => writeln!(
             out,
@@ -102,6 +101,11 @@ fn write_restore_report(
         "log from index {} on; the new cluster has no client sessions",
         restored.first_index,
     )?;
+    match &restored.ended {
+        Some(ended) => write_ended_leases(out, ended)?,
+        None if restored.revision.is_some() => writeln!(out, "all leases and locks are kept")?,
+        None => {}
+    }
     for cluster in &options.retire {
         writeln!(
             out,
@@ -135,6 +139,29 @@ fn write_restore_report(
     }
 }
 
+fn write_ended_leases(out: &mut dyn Write, ended: &EndedLeases) -> io::Result<()> {
+    if ended.leases == 0 && ended.keys == 0 {
+        return Ok(());
+    }
+
+    writeln!(
+        out,
+        "ended {} and deleted {}, because short leases and locks are out of date in a backup; --keep-leases keeps them",
+        counted(ended.leases, "lease"),
+        counted(ended.keys, "key"),
+    )?;
+    for name in &ended.locks {
+        writeln!(out, "ended the lock or election {}", escape(name))?;
+    }
+    if !ended.locks.is_empty() {
+        writeln!(
+            out,
+            "stop the holders of all locks and elections before you start the cluster, because other clients can then acquire them"
+        )?;
+    }
+    Ok(())
+}
+
 /// Whether an address is a loopback address, which only processes on the same machine can reach.
 fn is_loopback_address(address: &str) -> bool {
     let host = host_of(address);
@@ -142,6 +169,14 @@ fn is_loopback_address(address: &str) -> bool {
 }
 
 fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
+    let ended = restored.ended.as_ref().map(|ended| {
+        let locks: Vec<String> = ended
+            .locks
+            .iter()
+            .map(|name| escape(name).to_string())
+            .collect();
+        json!({ "leases": ended.leases, "keys": ended.keys, "locks": locks })
+    });
     json!({
         "data_dir": options.data_dir.display().to_string(),
         "id": options.id,
@@ -150,6 +185,7 @@ fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
         "revision_jump": options.revision_jump,
         "revision_from_clock": restored.is_from_clock,
         "retire": options.retire.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "ended": ended,
         "first_index": restored.first_index,
         "backup": recovery_report::backup_summary_json(&restored.backup),
     })

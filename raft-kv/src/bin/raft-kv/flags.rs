@@ -47,6 +47,9 @@ pub(crate) enum CliCommand {
     /// list. Then start all nodes. Revisions continue after a gap, so that no revision or fencing
     /// token is used twice.
     ///
+    /// Leases below five minutes end, and so do all locks, semaphores and elections. A file of
+    /// `raft-kv from-etcd` keeps them.
+    ///
     /// The new cluster has its own id, so old nodes cannot join it. But they can still serve
     /// clients as a second cluster (split brain). Fence them so that they cannot start, and use
     /// --retire.
@@ -122,15 +125,18 @@ pub(crate) struct RestoreFlags {
     #[arg(long, value_name = "ID=HOST:PORT,…")]
     pub(crate) cluster: Addresses,
     /// Raise the revision by at least N; use this if the clocks are wrong. The new revision must
-    /// exceed all revisions used since the backup, including after earlier restores. For a backup
-    /// that predates a restore by release 0.1.0, use 100000000000000. Use the same N for every node
-    /// [default: derive the revision from the time]
+    /// exceed all revisions used since the backup, including after earlier restores. Use the same N
+    /// for every node [default: derive the revision from the time]
     #[arg(long, value_name = "N")]
     pub(crate) revision_jump: Option<u64>,
     /// Disable authentication in the restored cluster, so that every client can read and change
     /// everything. Use the same option for every node
     #[arg(long)]
     pub(crate) open_access: bool,
+    /// Keep all leases, locks and elections. Use this only if no client has used the old cluster
+    /// since the backup, and use it for every node
+    #[arg(long)]
+    pub(crate) keep_leases: bool,
     /// Halt the nodes of this old cluster when they meet the new cluster over TLS; they keep their
     /// data. `raft-kv recover` and `raft-cli snapshot verify` print the id. Repeat the option for
     /// clusters from earlier restores, and use it for every node [default: halt no cluster, which

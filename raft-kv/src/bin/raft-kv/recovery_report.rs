@@ -122,7 +122,7 @@ fn write_lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
     if lost.lacks_users {
         writeln!(
             out,
-            "LOST: users, permissions, leases and the number of keys. Only `admin` has access, unless you restore with --open-access. Keys with a lease are deleted a minute after the start"
+            "LOST: users, permissions, leases and the number of keys. Only `admin` has access, unless you restore with --open-access. The restore deletes all keys with a lease"
         )?;
     } else if lost.unnamed > 0 {
         let keys = counted(lost.unnamed, "key");

@@ -650,7 +650,7 @@ impl Item {
     }
 
     /// Returns the key-value without its value.
-    pub(super) fn without_value(&self) -> KeyValue {
+    pub fn without_value(&self) -> KeyValue {
         self.key_value_from_parts(Bytes::copy_from_slice(self.key()), Bytes::new())
     }
 

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_kv_api::wire;
 use raft_kv_api::{
-    Command, CommandReply, Operation, PARTS_MAX, Reply, Revision, SetClusterVersion,
+    Command, CommandReply, KeyRange, LeaseId, Operation, PARTS_MAX, Reply, Revision,
+    SetClusterVersion,
 };
 use raft_node_machine::backup_file::{JumpTooFar, RESTORED_INDEX_AND_REVISION_END};
 use raft_node_machine::{
@@ -144,6 +145,20 @@ impl Store {
     pub fn skip_to_revision(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
         self.discard_history();
+    }
+
+    /// Removes keys, and leases with their keys, from the store of a backup. This creates no
+    /// revision, so [`start_new_cluster`](StoreSessions::start_new_cluster) must follow.
+    pub fn remove_before_restore(&mut self, keys: Vec<Bytes>, leases: &[LeaseId]) {
+        let remove = |store: &mut Self, key| store.delete(&KeyRange::Key(key), &mut Vec::new());
+        for key in keys {
+            remove(self, key);
+        }
+        for &lease in leases {
+            for key in self.leases.remove(lease).unwrap_or_default() {
+                remove(self, key);
+            }
+        }
     }
 
     /// Prefetches the keys of the operations that are applied next into the CPU caches.
