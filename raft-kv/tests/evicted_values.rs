@@ -303,6 +303,49 @@ async fn a_value_that_is_corrupt_on_all_nodes_affects_only_its_key() {
     nodes.stop_all().await;
 }
 
+/// The value is only in a corrupt data file, and in a compacted segment that waits for its reuse.
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_node_with_a_corrupt_value_keeps_the_segment_from_which_recover_saves_it() {
+    const SEGMENT_BYTES: usize = 512 << 10;
+    let with_small_segments = |mut config: ServerConfig| {
+        config.node.segment_bytes = SEGMENT_BYTES as u64;
+        config
+    };
+    let mut nodes = Nodes::new(1);
+    let dir = nodes.config(1).node.data_dir;
+    nodes
+        .start_all(|config| with_small_segments(without_value_memory(config)))
+        .await;
+    let client = nodes.client();
+    client.put(key(0), value(0)).await.unwrap();
+    // Fill the first segment and compact it, without beginning the third.
+    for _ in 0..3 {
+        client.put("a", vec![0; SEGMENT_BYTES / 3]).await.unwrap();
+    }
+    let first_kept = client.status(&nodes.cluster[&1]).await.unwrap().last;
+    wait_until(async || {
+        client.put("b", "").await.unwrap();
+        let status = client.status(&nodes.cluster[&1]).await.unwrap();
+        status.first > first_kept && file_with(&dir, &value(0)).is_some()
+    })
+    .await;
+    nodes.stop_all().await;
+    corrupt_value(&dir, 0);
+
+    nodes
+        .start_all(|config| with_small_segments(with_value_memory(config)))
+        .await;
+    wait_for_problem(&nodes.cluster[&1], "the value of \"k00\" is corrupt").await;
+    for _ in 0..20 {
+        client.put("a", vec![0; SEGMENT_BYTES / 3]).await.unwrap();
+    }
+    nodes.stop_all().await;
+
+    let recovered = recover(&[dir], &nodes.home.path().join("backup"), false).unwrap();
+    assert!(recovered.is_complete(), "{recovered:?}");
+}
+
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn recover_saves_all_other_keys_when_a_command_is_blocked_by_a_lost_value() {

@@ -59,6 +59,9 @@ pub struct Batch<'a> {
     use_reserve: bool,
     pub(crate) fallback: Option<&'a [u8]>,
     pub(crate) removes_corrupt_files: bool,
+    pub(crate) updates_watermark: bool,
+    /// `None` leaves the log's setting as it is.
+    pub(crate) keeps_obsolete_files: Option<bool>,
 }
 
 /// How much of a segment's reserve a batch may use on a full disk.
@@ -131,6 +134,14 @@ impl<'a> Batch<'a> {
             term: id.term,
             payload: finished.mark_payload(),
         })
+    }
+
+    /// Makes the commit [update the watermark](crate::Log::update_watermark) before it returns.
+    /// Corruption of this batch then cannot pass for a torn write. That costs a second sync, so use
+    /// it if no other machine has a copy of the batch.
+    pub fn update_watermark(&mut self) -> &mut Self {
+        self.updates_watermark = true;
+        self
     }
 
     /// Removes all records from `index` on. `index` may be one more than the last index, which
@@ -275,6 +286,14 @@ pub fn use_reserve<'a, 'b>(batch: &'b mut Batch<'a>) -> &'b mut Batch<'a> {
 /// it costs nothing.
 pub fn remove_corrupt_files<'a, 'b>(batch: &'b mut Batch<'a>) -> &'b mut Batch<'a> {
     batch.removes_corrupt_files = true;
+    batch
+}
+
+/// Sets whether the log keeps its compacted segments, from this batch on. Use it while data is
+/// lost of which [`Remains`](crate::salvage::Remains) may find a copy in them. The log then removes
+/// or reuses a segment only if the disk is full. The setting ends when the log is closed.
+pub fn keep_obsolete_files<'a, 'b>(batch: &'b mut Batch<'a>, keep: bool) -> &'b mut Batch<'a> {
+    batch.keeps_obsolete_files = Some(keep);
     batch
 }
 

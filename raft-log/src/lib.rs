@@ -57,6 +57,11 @@
 //! Batches without records, such as votes and truncations, can use reserved space. The module
 //! [`writer`] says what an application with a `Writer` should do.
 //!
+//! All this needs a file system that overwrites in place, such as ext4 or XFS. On Btrfs and ZFS,
+//! every write needs free space, so a full disk can fail any commit with [`WriteError::Failed`].
+//! Nothing acknowledged is lost. Open the log again until that succeeds: an attempt that finds no
+//! space frees the segment that was prepared as the next one.
+//!
 //! # Repair
 //!
 //! If opening reports corruption or a bad sector, the module [`salvage`] reads what is left, and
@@ -110,6 +115,7 @@ mod spare_segments;
 mod superblock;
 mod system;
 mod tail_repair;
+mod trimmed_copy;
 
 pub use batch::{Batch, OwnedRecord, Record};
 pub use counters::Counters;

@@ -25,6 +25,7 @@ use crate::segment_cache::SegmentInfo;
 use crate::shared_state::SharedState;
 use crate::snapshot::{self, SnapshotId, SnapshotRegistry, Snapshots};
 use crate::superblock::Superblock;
+use crate::trimmed_copy;
 
 /// The largest write buffer that is kept between commits. A larger one is freed.
 const RETAINED_BUFFER_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -52,8 +53,10 @@ pub struct Log<F: Files = OsFiles> {
     /// Whether the watermark in the superblock equals `end`.
     pub(crate) is_watermark_current: bool,
     pub(crate) metadata: Option<Vec<u8>>,
-    /// The obsolete files that `Log::open` has found, but not removed yet.
+    /// The obsolete files that are not removed yet.
     pub(crate) obsolete_files: ObsoleteFiles,
+    /// The names of the [copies of trimmed writes](trimmed_copy) in the directory.
+    pub(crate) trimmed_copies: Vec<String>,
     /// Whether the directory may contain corrupt files that a repair has kept.
     pub(crate) has_corrupt_files: bool,
     /// Segments with a lower number may be corrupt, so their files are not recycled.
@@ -89,8 +92,8 @@ impl<F: Files> Log<F> {
     /// Writes a batch. When this returns `Ok`, the batch is durable. After a crash or an error, the
     /// log contains all of it or nothing.
     ///
-    /// This costs one write and one sync, or three syncs when a new segment begins. An empty batch
-    /// does nothing.
+    /// This costs one write and one sync, or three syncs when a new segment begins.
+    /// [`Batch::update_watermark`] adds one. An empty batch does nothing.
     ///
     /// # Errors
     /// After [`WriteError::Invalid`] and [`WriteError::Full`], nothing but the
@@ -105,11 +108,17 @@ impl<F: Files> Log<F> {
         self.check_poison()?;
         batch.check_sizes(self.options.record_bytes_max, SEGMENT_BYTES_MAX / 2)?;
 
+        if let Some(keeps) = batch.keeps_obsolete_files {
+            self.preparer.keeps_compacted = keeps;
+        }
         if let Some(fallback) = batch.fallback {
             self.write_fallback(fallback)?;
         }
         if !batch.is_empty() {
             self.commit_with_pinned_snapshots(batch)?;
+        }
+        if batch.updates_watermark {
+            self.update_watermark()?;
         }
 
         if batch.removes_corrupt_files && self.has_corrupt_files {
@@ -174,6 +183,12 @@ impl<F: Files> Log<F> {
         let replaces_log = staged.replaces_log();
         self.rotate_if_needed(batch, replaces_log)?;
 
+        if !self.trimmed_copies.is_empty() && batch.records() > 0 {
+            let names = std::mem::take(&mut self.trimmed_copies);
+            let removed = trimmed_copy::remove(&self.files, &self.dir, &names);
+            self.poison_on_error(removed)?;
+        }
+
         // Read the end after `rotate_if_needed`, which may have started a new segment.
         let start = self.end.offset;
         self.encode_and_write(batch, &staged)?;
@@ -227,12 +242,13 @@ impl<F: Files> Log<F> {
     }
 
     /// Removes the files of older snapshots, because the mark of the newest one is durable.
-    fn remove_old_snapshots(&self) {
+    fn remove_old_snapshots(&mut self) {
         let Some(newest) = self.snapshot() else {
             return;
         };
 
-        let names = self.snapshot_registry.record_durable_mark(newest);
+        let mut names = self.snapshot_registry.record_durable_mark(newest);
+        names.append(&mut self.obsolete_files.old_snapshots);
         // A failed removal only wastes disk space.
         if let Err(failure) = snapshot::remove(&self.files, &self.dir, &names) {
             tracing::warn!(%failure, "cannot remove an old snapshot now; the next start removes it");
@@ -247,8 +263,8 @@ impl<F: Files> Log<F> {
     /// Call this when no more writes are expected for a while; the
     /// [`Writer`](crate::writer::Writer) does.
     ///
-    /// It costs a small write and a sync, and needs no free space. [`Log::close`] writes both
-    /// copies of the superblock, this function only one.
+    /// It costs a small write in place and a sync. [`Log::close`] writes both copies of the
+    /// superblock, this function only one.
     ///
     /// # Errors
     /// [`WriteError::Failed`] and [`WriteError::Poisoned`], see [`Log::commit`].
@@ -378,7 +394,13 @@ impl<F: Files> Log<F> {
     /// freeing space.
     pub fn retry_space(&mut self) {
         // After a failure, nothing is written any more, not even zeros.
-        if self.poison.is_none() && self.preparer.space() == Space::Full {
+        if self.poison.is_some() || self.preparer.space() == Space::Ready {
+            return;
+        }
+
+        // The next write reports a failure.
+        let removed = self.remove_obsolete_files();
+        if self.poison_on_error(removed).is_ok() {
             self.preparer.start_preparing(self.active.header.number + 1);
         }
     }
@@ -492,7 +514,14 @@ impl<F: Files> Log<F> {
             self.preparer.prefer_new_file(number);
         }
 
-        let segment = match self.preparer.take_segment(number, needed_bytes) {
+        let mut taken = self.preparer.take_segment(number, needed_bytes);
+        if taken.as_ref().is_err_and(Failure::is_full) && !self.obsolete_files.is_empty() {
+            let removed = self.remove_obsolete_files();
+            self.poison_on_error(removed)?;
+            taken = self.preparer.take_segment(number, needed_bytes);
+        }
+
+        let segment = match taken {
             Ok(segment) => Arc::new(segment),
             // The current segment is unchanged, so the log stays usable.
             Err(failure) if failure.is_full() => {
@@ -687,8 +716,12 @@ impl<F: Files> Log<F> {
             };
             (number, size)
         });
-        let recycled = self.preparer.recycle_or_remove(released);
-        self.poison_on_error(recycled)?;
+        let keeps_all = self.preparer.keeps_compacted || self.options.advanced.defers_cleanup;
+        let surplus = self.preparer.keep_as_spares(released, keeps_all);
+        self.obsolete_files.segments.extend(surplus);
+        if keeps_all && self.preparer.space() == Space::Ready {
+            return Ok(());
+        }
 
         let removed = self.remove_obsolete_segments();
         self.poison_on_error(removed)

@@ -16,6 +16,7 @@
 //! | `superblock.new` | a new superblock that is not complete yet; ignored |
 //! | `superblock.repair-<number>`, `….snap.damaged` | see [Repair](#repair) |
 //! | `00000000000000000001.seg` … | segments; the number in 20 decimal digits |
+//! | `….seg.<byte>.trimmed`, `trimmed.new` | a [copy of a trimmed write](#copies-of-trimmed-writes), finished or not |
 //! | `<index>-<term>.snap`, `….tmp` | snapshots, finished or not: [`snapshot_format`](crate::snapshot_format) |
 //!
 //! The directory has mode 0700. A process that uses it locks the directory and the file `lock` with
@@ -75,9 +76,10 @@
 //! A new superblock is the first file in the directory. It is written as `superblock.new` with both
 //! copies (sequence 1 at byte 0, and sequence 0 at byte 4096), synced and renamed. Then the
 //! directory is synced. Each later update increments the sequence and writes one copy, which is
-//! synced: at byte 0 if the sequence is odd, at byte 4096 if it is even. When the log is idle, its
-//! end is written as the watermark into one copy. A clean shutdown writes it into both, one after
-//! the other. At other times the watermark does not change, so it may name a segment that has been
+//! synced: at byte 0 if the sequence is odd, at byte 4096 if it is even. The write includes the
+//! zeros up to the next multiple of 4096. When the log is idle, or the caller asks for it, its end
+//! is written as the watermark into one copy. A clean shutdown writes it into both, one after the
+//! other. At other times the watermark does not change, so it may name a segment that has been
 //! compacted.
 //!
 //! ## Segment header: magic `RLOG-SEG`, at byte 0 of a segment
@@ -213,8 +215,8 @@
 //!   a segment, the file that was prepared as N+1 is renamed to N+2, to be recycled under that
 //!   number. A new file N+1 is created, large enough for the batch alone. If there is no space for
 //!   it, the prepared file gets its old name back.
-//! - **Idle**: after the `fdatasync` of the last batch, write the superblock with watermark = the
-//!   end of the log; `fdatasync`.
+//! - **Watermark**: after the `fdatasync` of the last batch, write the superblock with watermark =
+//!   the end of the log; `fdatasync`. If the caller asks for it, acknowledge the batch only then.
 //! - **Compact**: commit a compaction record. Write the superblock with first segment = the segment
 //!   with the first remaining entry (or the current one); `fdatasync`. Write it again, so that both
 //!   copies say so; `fdatasync`. From now on, the segments before it are not in use: recycle some,
@@ -223,7 +225,7 @@
 //!   are removed only after that: see [`snapshot_format`](crate::snapshot_format). After a mark
 //!   that replaces the log, write the superblock and remove segments, as for a compaction.
 //! - **Open**, in this order:
-//!   1. Recover the log (below).
+//!   1. Recover the log (below). If there is a write to trim, save a copy of it.
 //!   2. Rewrite everything that is not known to be durable. Then overwrite everything after the end
 //!      of the log that is not zero with zeros, to the end of the segment. This is not needed if
 //!      the watermark of the superblock is the end of the log and there was nothing to report after
@@ -309,6 +311,16 @@
 //! The watermark of the superblock limits both cases: nothing before it is mistaken for an
 //! incomplete write. After a clean shutdown it is the end of the log, in both copies. When the log
 //! was idle, it is the end of the log in one copy, until something is written.
+//!
+//! # Copies of trimmed writes
+//!
+//! A copy is named after its segment and E, in decimal. It has the header of the segment, then
+//! zeros, and from byte E on the bytes of the segment: up to the last sign of the write, and as
+//! many more as the largest entry takes. It is written as `trimmed.new`, synced and renamed, and
+//! the directory is synced. An existing copy with that name is kept, and a full disk gets none.
+//!
+//! Only [`Remains`](crate::salvage::Remains) reads a copy. All copies are removed, and the
+//! directory is synced, before the next entry is written.
 //!
 //! # Repair
 //!

@@ -29,6 +29,7 @@ use crate::snapshot::{self, SnapshotId, SnapshotRegistry, Snapshots};
 use crate::spare_segments;
 use crate::superblock::{SUPERBLOCK, SUPERBLOCK_TEMP_NAME, Superblock, SuperblockContent};
 use crate::tail_repair::repair_tail;
+use crate::trimmed_copy::{self, trimmed_position};
 
 /// The state that [`Log::open`] has recovered from the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +58,8 @@ pub struct Recovery {
     pub term_starts: Vec<(u64, u64)>,
     /// Index and kind of all records whose kind is not 0, ascending.
     pub kinds: Vec<(u64, u8)>,
-    /// The torn write at the end of the log that was removed, if there was one.
+    /// The torn write at the end of the log that was removed, if there was one. Until the next
+    /// record is appended, the directory has a copy of it for [`Remains`](crate::salvage::Remains).
     ///
     /// A torn write is not reported if it has left no trace, that is, only zeros from the first
     /// byte of its batch on. In a reused segment, that means no whole record, and zeros in the 512
@@ -141,6 +143,7 @@ impl<F: Files> Log<F> {
             LogFileNames {
                 segment_numbers,
                 snapshots,
+                mut trimmed_copies,
             },
         ) = open_superblock(&files, dir, &options.identity)?;
 
@@ -177,25 +180,21 @@ impl<F: Files> Log<F> {
         let (spares, mut removed) =
             spare_segments::choose_spares(&segment_dir, &segment_numbers, content, sizes);
 
-        if let Some(recovered) = &recovered {
-            repair_tail(recovered, superblock.content.watermark)?;
+        let clean = is_new_or_ends_at_watermark(content, recovered.as_ref());
+        let next = content.segment_last + 1;
+        let copies = &mut trimmed_copies;
+        let begun = begin_boot(&segment_dir, &mut superblock, recovered.as_ref(), copies);
+        if begun.as_ref().is_err_and(Failure::is_full) {
+            // Even an overwrite needs space on a copy-on-write file system. Free the prepared
+            // segment, which holds no record, so that the next attempt can succeed.
+            segment_dir.remove([next])?;
         }
-        // An earlier process may have created or removed files without syncing the directory. The
-        // directory listing that recovery has used must survive a power failure.
-        sync_dir(&files, dir)?;
-
-        let clean = is_new_or_ends_at_watermark(&superblock.content, recovered.as_ref());
-        superblock.rewrite_current_copy()?;
-        // Store the boot number before any record of this boot, so that it is never used twice.
-        superblock.write(|content| content.boot = boot)?;
+        begun?;
 
         // Remove segments only after the superblock is durable. Until then, a power failure could
         // bring back an older superblock that still needs them.
         let is_deferred = |number: &mut u64| options.advanced.defers_cleanup && *number < first;
-        let leftovers = ObsoleteFiles {
-            segments: removed.extract_if(.., is_deferred).collect(),
-            snapshots: plan.stale_files,
-        };
+        let deferred_segments = removed.extract_if(.., is_deferred).collect();
         segment_dir.remove(removed)?;
 
         let mut preparer = SegmentPreparer::new(segment_dir, sizes, spares);
@@ -216,10 +215,12 @@ impl<F: Files> Log<F> {
             dir,
             Arc::new(lock),
         );
+        log.trimmed_copies = trimmed_copies;
+        log.obsolete_files.segments = deferred_segments;
         log.commit_boot_record(boot, plan.to_adopt)
             .map_err(WriteError::into_open_error)?;
 
-        log.obsolete_files = leftovers;
+        log.obsolete_files.stale_snapshots = plan.stale_files;
         if !log.options.advanced.defers_cleanup {
             clean_up(&mut log)?;
         }
@@ -229,6 +230,13 @@ impl<F: Files> Log<F> {
     pub(crate) fn remove_obsolete_segments(&mut self) -> Result<(), Failure> {
         let segments = std::mem::take(&mut self.obsolete_files.segments);
         self.preparer.segment_dir().remove(segments)
+    }
+
+    /// Removes the compacted segments and old snapshots that were kept while there was space.
+    pub(crate) fn remove_obsolete_files(&mut self) -> Result<(), Failure> {
+        let snapshots = std::mem::take(&mut self.obsolete_files.old_snapshots);
+        snapshot::remove(&self.files, &self.dir, &snapshots)?;
+        self.remove_obsolete_segments()
     }
 
     /// Writes the boot number as a record. Also marks a snapshot that was finished before a crash
@@ -259,44 +267,72 @@ impl<F: Files> Log<F> {
     }
 }
 
-/// Removes the compacted segments, except two that are kept for reuse, if that frees more than
-/// `free_bytes`, the free space of the disk.
+/// Makes the recovered log durable without its torn write, and stores the boot number.
+fn begin_boot<F: Files>(
+    segment_dir: &SegmentDir<F>,
+    superblock: &mut Superblock<F>,
+    recovered: Option<&RecoveredLog<F>>,
+    trimmed_copies: &mut Vec<String>,
+) -> Result<(), Failure> {
+    let SegmentDir { files, dir, .. } = segment_dir;
+    if let Some(recovered) = recovered {
+        trimmed_copy::save(files, dir, recovered, trimmed_copies)?;
+        repair_tail(recovered, superblock.content.watermark)?;
+    }
+    // An earlier process may have created or removed files without syncing the directory. The
+    // directory listing that recovery has used must survive a power failure.
+    sync_dir(files, dir)?;
+
+    superblock.rewrite_current_copy()?;
+    // Store the boot number before any record of this boot, so that it is never used twice.
+    superblock.write(|content| content.boot = segment_dir.epoch)
+}
+
+/// Removes the old snapshots and the compacted segments, except two that are kept for reuse, if
+/// that frees more than `free_bytes`, the free space of the disk.
 ///
 /// # Errors
 /// [`OpenError::Io`].
 pub fn return_space<F: Files>(log: &mut Log<F>, free_bytes: u64) -> Result<(), OpenError> {
     // Add up the real file sizes, because an obsolete segment may differ in size from new
     // segments.
+    let obsolete = &log.obsolete_files;
+    let segments = obsolete.segments.iter().copied().map(segment_name);
     let mut obsolete_bytes = 0;
-    for &number in &log.obsolete_files.segments {
-        let file = log.files.open_read(&log.dir.join(segment_name(number)));
+    for name in segments.chain(obsolete.old_snapshots.iter().cloned()) {
+        let file = log.files.open_read(&log.dir.join(name));
         let bytes = file.and_then(|file| file.len());
         obsolete_bytes += bytes.unwrap_or(log.options.segment_bytes);
     }
 
     if free_bytes < obsolete_bytes {
-        log.remove_obsolete_segments()?;
+        log.remove_obsolete_files()?;
     }
     Ok(log.preparer.return_space(free_bytes)?)
 }
 
 /// Removes the snapshots that [`Log::open`] has found obsolete, and prepares the next segment.
 /// With [`defers_cleanup`](crate::advanced::AdvancedOptions::defers_cleanup), call it before the
-/// first commit.
+/// first commit. Snapshots that are older than the current one then stay until the next is marked.
 ///
 /// # Errors
 /// [`OpenError::Io`].
 pub fn clean_up<F: Files>(log: &mut Log<F>) -> Result<(), OpenError> {
     let next = log.active.header.number + 1;
+    let mut snapshots = std::mem::take(&mut log.obsolete_files.stale_snapshots);
     if log.options.advanced.defers_cleanup {
-        // Avoid overwriting a compacted segment, because the caller may not have checked all of
-        // its own files yet.
+        // Keep the compacted segments and old snapshots, because the caller may not have checked
+        // all of its own files yet.
         log.preparer.prefer_new_file(next);
+        let current = log.snapshot().map_or(0, |id| id.index);
+        let is_old = |name: &mut String| {
+            snapshot::parse_snapshot_name(name).is_some_and(|(index, _)| index < current)
+        };
+        log.obsolete_files.old_snapshots = snapshots.extract_if(.., is_old).collect();
         log.options.advanced.defers_cleanup = false;
     }
     log.preparer.start_preparing(next);
 
-    let snapshots = std::mem::take(&mut log.obsolete_files.snapshots);
     if !snapshots.is_empty() {
         snapshot::remove(&log.files, &log.dir, &snapshots)?;
         // Make the removal durable. If a crash brought a snapshot back, a later opening could
@@ -306,13 +342,22 @@ pub fn clean_up<F: Files>(log: &mut Log<F>) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// The obsolete files that [`Log::open`] has found, and that are removed later.
+/// The files that the log no longer needs, and removes later.
 #[derive(Default)]
 pub(crate) struct ObsoleteFiles {
     /// Compacted segments that cannot be reused. They stay until the next compaction.
-    segments: Vec<u64>,
-    /// Old snapshots. They stay until [`advanced::clean_up`](crate::advanced::clean_up).
-    snapshots: Vec<String>,
+    pub(crate) segments: Vec<u64>,
+    /// All snapshots but the current one, until [`advanced::clean_up`](crate::advanced::clean_up).
+    stale_snapshots: Vec<String>,
+    /// Snapshots that are older than the current one. They stay until the next one is marked.
+    pub(crate) old_snapshots: Vec<String>,
+}
+
+impl ObsoleteFiles {
+    /// Whether [`Log::remove_obsolete_files`] would free no space.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.segments.is_empty() && self.old_snapshots.is_empty()
+    }
 }
 
 /// Locks the directory of a log.
@@ -459,6 +504,8 @@ pub(crate) struct LogFileNames {
     pub(crate) segment_numbers: Vec<u64>,
     /// The names of all snapshots, finished or not.
     pub(crate) snapshots: Vec<String>,
+    /// The names of the [copies of trimmed writes](trimmed_copy).
+    pub(crate) trimmed_copies: Vec<String>,
 }
 
 impl LogFileNames {
@@ -473,9 +520,15 @@ impl LogFileNames {
             .filter(|name| snapshot::is_snapshot_name(name))
             .cloned()
             .collect();
+        let trimmed_copies = names
+            .iter()
+            .filter(|name| trimmed_position(name).is_some())
+            .cloned()
+            .collect();
         LogFileNames {
             segment_numbers,
             snapshots,
+            trimmed_copies,
         }
     }
 }
@@ -702,6 +755,7 @@ pub(crate) fn assemble_log<F: Files>(
         options,
         retired_below: 0,
         obsolete_files: ObsoleteFiles::default(),
+        trimmed_copies: Vec::new(),
         has_corrupt_files: superblock.content.corrupt_below > 0,
         superblock,
         active,

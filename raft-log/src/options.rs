@@ -54,11 +54,12 @@ pub struct AdvancedOptions {
     /// order of all file operations then depends only on the calls, which simulations need.
     pub background: bool,
     /// Whether to keep obsolete files when the log is opened, because they may hold the only copy
-    /// of data that the caller then finds corrupt. Old snapshots stay until
-    /// [`advanced::clean_up`](crate::advanced::clean_up). Compacted segments stay until later
-    /// writes begin a segment or compact the log. Default: `false`.
+    /// of data that the caller then finds corrupt. Snapshots that were never marked stay until
+    /// [`advanced::clean_up`](crate::advanced::clean_up), and older ones until the next is marked.
+    /// Compacted segments stay until later writes begin a segment or compact the log. Default:
+    /// `false`.
     ///
-    /// Opening still finishes the last compaction, and reuses a segment if the disk is full.
+    /// On a full disk, the log still removes or reuses these files.
     pub defers_cleanup: bool,
 }
 

@@ -63,6 +63,9 @@ pub(crate) struct SegmentPreparer<F: Files> {
     /// Whether the last finished attempt found no space. It does not change while another attempt
     /// runs.
     is_disk_full: bool,
+    /// Whether compacted segments are overwritten only on a full disk. See
+    /// [`advanced::keep_obsolete_files`](crate::advanced::keep_obsolete_files).
+    pub(crate) keeps_compacted: bool,
 }
 
 /// The state of the next segment's preparation.
@@ -97,6 +100,7 @@ impl<F: Files> SegmentPreparer<F> {
             uses_threads: false,
             next: NextSegment::None,
             is_disk_full: false,
+            keeps_compacted: false,
         }
     }
 
@@ -125,10 +129,17 @@ impl<F: Files> SegmentPreparer<F> {
             NextSegment::None | NextSegment::Done(Err(_)) => {}
         }
 
+        // A spare file that has the name of the segment was prepared before, and holds no records.
+        let may_recycle =
+            !self.keeps_compacted || self.is_disk_full || self.spares.contains(number);
         let request = PrepareRequest {
             number,
             size: self.sizes.size_of(number),
-            spare: self.spares.take(number),
+            spare: if may_recycle {
+                self.spares.take(number)
+            } else {
+                None
+            },
         };
         self.next = match self.start_thread(request) {
             Some(thread) => NextSegment::InProgress(thread, number),
@@ -169,18 +180,17 @@ impl<F: Files> SegmentPreparer<F> {
     }
 
     /// Takes over the files of compacted segments, each with its size if no reader uses it. Keeps
-    /// some as spare files, and removes the others durably.
-    pub(crate) fn recycle_or_remove(
+    /// some as spare files, or with `keeps_all` as many as possible. Returns the others.
+    pub(crate) fn keep_as_spares(
         &mut self,
         compacted: impl IntoIterator<Item = (u64, Option<u32>)>,
-    ) -> Result<(), Failure> {
+        keeps_all: bool,
+    ) -> Vec<u64> {
         // Only files of the full size are reused, and none that a reader still needs.
         let with_reusability = |(number, size)| (number, size == Some(self.sizes.max));
         let released = compacted.into_iter().map(with_reusability).collect();
-        let removed =
-            self.spares
-                .keep_released_segments(released, self.sizes.max, self.is_disk_full);
-        self.segment_dir.remove(removed)
+        self.spares
+            .keep_released_segments(released, self.sizes.max, self.is_disk_full, keeps_all)
     }
 
     /// Removes the surplus spare files, if they occupy more than `free_bytes`, the free space of
@@ -243,7 +253,8 @@ impl<F: Files> SegmentPreparer<F> {
         let mut prepared = self.prepare_and_wait(number);
         if failed_for_full_disk(&prepared) && !self.spares.is_empty() {
             // Try again with a spare file, which a compaction has freed since the preparation
-            // began.
+            // began, or which was kept for as long as there was space.
+            self.is_disk_full = true;
             prepared = self.prepare_and_wait(number);
         }
 

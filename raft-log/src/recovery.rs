@@ -9,9 +9,8 @@
 //! record, also a later one, contains a watermark after the end of the last complete batch. (A
 //! watermark says that everything before it was durable when it was written.)
 //!
-//! Corruption of the very last write has no such proof. A second sync that marks each write as
-//! complete would double the latency. A guess from the bytes would miss flipped bits, and mistake
-//! torn sectors for corruption.
+//! Corruption of the very last write has no such proof, unless the caller has paid a second sync
+//! for it. A guess from the bytes would miss flipped bits, and mistake torn sectors for corruption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -152,6 +152,7 @@ impl<F: Files> Salvage<F> {
         let LogFileNames {
             mut segment_numbers,
             snapshots,
+            ..
         } = LogFileNames::from_listing(&names);
 
         // Choose the first segment number of the repaired log. Reuse that of an interrupted repair,

@@ -190,7 +190,7 @@ impl<F: Files> SegmentDir<F> {
         let file = self.files.create(path)?;
 
         // Writing zeros allocates the blocks. Commits then change no file metadata, so `fdatasync`
-        // is fast and cannot fail for lack of space.
+        // is fast and needs no free space, unless the file system copies blocks on write.
         let zeros = vec![0; ZERO_FILL_WRITE_BYTES.min(header.size as usize)];
         let mut offset = 0;
         while offset < header.size {
@@ -336,8 +336,8 @@ impl<F: Files> SegmentDir<F> {
 
     /// Finds the header with which the records in a segment file verify, even if its first block is
     /// corrupt or its length is wrong. `None` if the file has no record of this log.
-    pub(crate) fn find_header(&self, number: u64) -> io::Result<Option<SegmentHeader>> {
-        let file = self.files.open_read(&self.dir.join(segment_name(number)))?;
+    pub(crate) fn find_header(&self, name: &str, number: u64) -> io::Result<Option<SegmentHeader>> {
+        let file = self.files.open_read(&self.dir.join(name))?;
         let stored = match read_header(&file)? {
             Ok(header) => self.belongs_to_log(&header).then_some(header),
             Err(BlockError::Corrupt) => None,
@@ -369,10 +369,10 @@ impl<F: Files> SegmentDir<F> {
     /// been recycled since, none of its new records verifies.
     pub(crate) fn open_unchecked(
         &self,
-        number: u64,
+        name: &str,
         header: &SegmentHeader,
     ) -> io::Result<Segment<F>> {
-        let path = self.dir.join(segment_name(number));
+        let path = self.dir.join(name);
         Ok(Segment {
             file: self.files.open_read(&path)?,
             path,

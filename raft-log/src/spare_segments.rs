@@ -1,8 +1,9 @@
 //! Keeps the files of compacted segments as spares, so that they can become new segments.
 //!
-//! Overwriting an existing file is cheaper than filling a new one with zeros, and needs no free
-//! space. A spare file is not open anywhere, and the number in its name is not in use. So
-//! overwriting it is safe. It has the full size, unless it was prepared while the segments grow.
+//! Overwriting an existing file is cheaper than filling a new one with zeros, and on most file
+//! systems needs no free space. A spare file is not open anywhere, and the number in its name is
+//! not in use. So overwriting it is safe. It has the full size, unless it was prepared while the
+//! segments grow.
 
 use std::collections::VecDeque;
 
@@ -36,6 +37,7 @@ pub(crate) struct SpareSegments {
 impl SpareSegments {
     /// Keeps some of the `released` segments as spares, and returns the numbers of those to remove.
     /// Each comes with a flag that says whether it is reusable. Reusable files have `size` bytes.
+    /// With `keeps_all`, only a full disk limits the number of spares.
     ///
     /// The log will probably fill as many segments before the next compaction as before the last
     /// one. Without a spare file for each, it would write them twice: zeros, then records.
@@ -44,11 +46,14 @@ impl SpareSegments {
         released: Vec<(u64, bool)>,
         size: u32,
         is_disk_full: bool,
+        keeps_all: bool,
     ) -> Vec<u64> {
         // The previous compaction sets the limit, so a log that has grown once returns its space.
         // The factor allows for compactions at uneven intervals.
         let limit = if is_disk_full {
             SPARES_MIN
+        } else if keeps_all {
+            usize::MAX
         } else {
             (2 * self.last_released_count).clamp(SPARES_MIN, SPARES_MAX)
         };

@@ -40,8 +40,8 @@ use std::path::Path;
 use bytes::Bytes;
 use postcard::{from_bytes, to_stdvec};
 use raft_core::{
-    Entry, FetchJob, HardState, Identity, Incarnation, LogId, PersistJob, RecoverError, Recovered,
-    Snapshot, Storage,
+    Entry, FetchJob, HardState, Identity, Incarnation, LogId, Membership, Payload, PersistJob,
+    RecoverError, Recovered, Snapshot, Storage,
 };
 
 use crate::writer::{OwnedBatch, SnapshotMark};
@@ -60,10 +60,13 @@ const LOAD_CHUNK_BYTES: usize = 1 << 20;
 
 /// The durable state of a raft-core node: its identity, hard state, log and snapshots.
 ///
-/// Each call blocks until its data is durable, so one [`PersistJob`] costs one fsync. If you raise
-/// raft-core's limit on the size of a command, raise [`Options::record_bytes_max`] too. Exit the
-/// process after any error. To write on another thread, to stream large snapshots or to survive a
-/// full disk, use the [`Log`] directly.
+/// Each call blocks until its data is durable, so one [`PersistJob`] costs one fsync. In a cluster
+/// with one voter it costs [two](Batch::update_watermark), because no other voter could return a
+/// corrupted last write.
+///
+/// If you raise raft-core's limit on the size of a command, raise [`Options::record_bytes_max`]
+/// too. Exit the process after any error. To write on another thread, to stream large snapshots or
+/// to survive a full disk, use the [`Log`] directly.
 #[derive(Debug)]
 #[must_use = "the storage unlocks its directory as soon as it is dropped"]
 pub struct LogStorage {
@@ -71,6 +74,8 @@ pub struct LogStorage {
     // `identity` and `hard_state` are stored as the metadata of the log.
     identity: Option<Identity>,
     hard_state: Option<HardState>,
+    /// Whether the last membership that was loaded or stored has one voter.
+    has_one_voter: bool,
 }
 
 /// Why a [`LogStorage`] has failed.
@@ -127,6 +132,7 @@ impl LogStorage {
             log,
             identity,
             hard_state,
+            has_one_voter: false,
         };
         Ok((storage, Incarnation(incarnation)))
     }
@@ -137,6 +143,10 @@ impl LogStorage {
     /// [`StorageError::Write`].
     pub fn close(self) -> Result<()> {
         Ok(self.log.close()?)
+    }
+
+    fn record_membership(&mut self, membership: &Membership) {
+        self.has_one_voter = membership.voters().len() == 1;
     }
 
     fn metadata(&self) -> Bytes {
@@ -171,7 +181,7 @@ impl Storage for LogStorage {
         let identity = self
             .identity
             .ok_or(StorageError::UnknownFormat("the identity of the node"))?;
-        let snapshot = match self.log.snapshot() {
+        let snapshot: Option<Snapshot> = match self.log.snapshot() {
             Some(file) => {
                 let metadata = self.log.snapshots().metadata(&file)?;
                 Some(from_bytes(&metadata).map_err(unknown_format("the snapshot"))?)
@@ -179,11 +189,18 @@ impl Storage for LogStorage {
             None => None,
         };
 
+        if let Some(snapshot) = &snapshot {
+            self.record_membership(&snapshot.membership);
+        }
+
         let mut recovered = Recovered::new(identity, hard_state, snapshot);
         let mut next = self.log.first_index();
         while next <= self.log.last_index() {
             for entry in self.read(next, LOAD_CHUNK_BYTES)? {
                 recovered.push(&entry)?;
+                if let Payload::Membership(membership) = &entry.payload {
+                    self.record_membership(membership);
+                }
                 next += 1;
             }
         }
@@ -216,8 +233,17 @@ impl Storage for LogStorage {
             });
         }
 
+        if job.replaces_log
+            && let Some(snapshot) = &job.snapshot
+        {
+            self.record_membership(&snapshot.membership);
+        }
+
         batch.truncate_from = job.truncate_from.map(|index| index.0);
         for entry in &job.entries {
+            if let Payload::Membership(membership) = &entry.payload {
+                self.record_membership(membership);
+            }
             batch.records.push(OwnedRecord {
                 index: entry.id.index.0,
                 term: entry.id.term.0,
@@ -225,6 +251,8 @@ impl Storage for LogStorage {
                 payload: to_stdvec(entry).expect(ALWAYS_ENCODABLE).into(),
             });
         }
+
+        batch.update_watermark = self.has_one_voter;
         Ok(self.log.commit(&batch.as_batch())?)
     }
 

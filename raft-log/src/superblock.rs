@@ -1,8 +1,8 @@
 //! The superblock: the identity of the log, the boot number, and which segments are in use.
 //!
 //! The superblock is one file with two copies, 4096 bytes apart. Writes replace the older copy in
-//! place. So a crash corrupts at most one copy, and a write needs one sync and no free space. Each
-//! copy is one sector.
+//! place. So a crash corrupts at most one copy, and a write needs one sync. It needs free space
+//! only on a copy-on-write file system. Each copy is one sector.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -278,8 +278,13 @@ impl<F: Files> Superblock<F> {
             COPY_DISTANCE_BYTES
         };
 
+        // Write the whole page. To change a part of it, the kernel would first read the page, which
+        // fails if it is corrupt and the disk or the file system has checksums.
+        let mut page = content.encode();
+        page.resize(COPY_DISTANCE_BYTES as usize, 0);
+
         self.file
-            .write_all_at(&content.encode(), offset)
+            .write_all_at(&page, offset)
             .and_then(|()| {
                 if self.has_one_valid_copy {
                     // Corruption may have shortened the file. Then its new length must be durable

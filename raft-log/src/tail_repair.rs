@@ -2,6 +2,7 @@
 //! recovered records durable.
 
 use std::io;
+use std::ops::Range;
 
 use crate::error::Failure;
 use crate::files::{FileHandle, Files};
@@ -39,7 +40,7 @@ pub(crate) fn repair_tail<F: Files>(
     };
 
     let repair = || -> io::Result<()> {
-        rewrite_range(segment, from, end)?;
+        copy_range(&segment.file, &segment.file, from..end)?;
         // After a clean close there is nothing to clear.
         if !recovered.ends_at_watermark(watermark) {
             fill_with_zeros_from(segment, end)?;
@@ -49,19 +50,24 @@ pub(crate) fn repair_tail<F: Files>(
     repair().map_err(|source| Failure::new("repair the end of the segment", &segment.path, source))
 }
 
-fn rewrite_range<F: Files>(segment: &Segment<F>, from: u64, to: u64) -> io::Result<()> {
+/// Writes a range of `source` to the same offsets of `target`, which may be the same file.
+pub(crate) fn copy_range<H: FileHandle>(
+    source: &H,
+    target: &H,
+    range: Range<u64>,
+) -> io::Result<()> {
     let mut buf = vec![0; REPAIR_CHUNK_BYTES];
-    let mut offset = from;
-    while offset < to {
-        let len = buf.len().min((to - offset) as usize);
+    let mut offset = range.start;
+    while offset < range.end {
+        let len = buf.len().min((range.end - offset) as usize);
         let chunk = buf.get_mut(..len).unwrap_or_default();
 
         // Recovery has read these bytes. If they are gone, another process has changed the file
         // since.
-        if read_full(&segment.file, chunk, offset)? < len {
+        if read_full(source, chunk, offset)? < len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        segment.file.write_all_at(chunk, offset)?;
+        target.write_all_at(chunk, offset)?;
         offset += len as u64;
     }
     Ok(())

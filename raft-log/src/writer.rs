@@ -63,6 +63,12 @@ pub struct OwnedBatch {
     /// Whether to [remove the corrupt files](crate::advanced::remove_corrupt_files) that a repair
     /// has kept, after this batch is durable.
     pub remove_corrupt_files: bool,
+    /// Whether to [update the watermark](Batch::update_watermark) before the batch is reported as
+    /// durable.
+    pub update_watermark: bool,
+    /// Whether to [keep compacted segments](crate::advanced::keep_obsolete_files), until a later
+    /// batch says otherwise.
+    pub keep_obsolete_files: bool,
 }
 
 /// A snapshot to record as the log's current one, and whether it was taken here or received.
@@ -108,6 +114,10 @@ impl OwnedBatch {
         if self.remove_corrupt_files {
             advanced::remove_corrupt_files(batch);
         }
+        if self.update_watermark {
+            batch.update_watermark();
+        }
+        advanced::keep_obsolete_files(batch, self.keep_obsolete_files);
         if let Some(metadata) = &self.metadata {
             batch.metadata(metadata);
         }
@@ -175,7 +185,7 @@ pub struct Commit {
     pub records: u64,
     /// The number of bytes in the log.
     pub bytes: u64,
-    /// The duration of the write and the sync.
+    /// The duration of the writes and the syncs.
     pub took: Duration,
     /// Whether there is space for the next segment. At [`Space::Full`], stop submitting records:
     /// the rest of the current segment is for the batches in the queue.

@@ -25,6 +25,7 @@ mod fuzz_corpus;
 mod highest_index;
 mod inspect;
 mod io_faults;
+mod kept_files;
 mod lying_disk;
 mod open_file_limit;
 mod raft_core_storage;

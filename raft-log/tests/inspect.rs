@@ -154,9 +154,9 @@ fn scanning_garbage_does_not_reread_it_for_each_offset() {
     let verified = verify(&disk);
     assert_eq!(verified, result_of(&try_open(&disk)));
     assert_eq!(verified.unwrap().trimmed.unwrap().offset, 688);
-    // Twice: by the inspection and by opening.
+    // Three times: by the inspection, by opening, and for the copy of the trimmed bytes.
     let reads = disk.reads() - before;
-    assert!(reads < windows * 3 + 40, "{reads} reads");
+    assert!(reads < windows * 4 + 40, "{reads} reads");
 }
 
 #[test]

@@ -149,3 +149,27 @@ fn the_log_of_another_application_is_rejected() {
     let error = open(dir.path()).unwrap_err();
     assert!(matches!(error, StorageError::UnknownFormat(_)), "{error}");
 }
+
+#[test]
+fn the_corrupt_last_write_of_a_sole_voter_is_not_taken_for_a_torn_write() {
+    // The first start stores the membership, and the second one loads it.
+    for starts in 1..=2 {
+        let dir = tempfile::tempdir().unwrap();
+        let mut state = StateOnDisk::default();
+        for _ in 0..starts {
+            run_one_command(dir.path(), Config::new(1), &mut state);
+        }
+
+        let segment = dir.path().join("00000000000000000001.seg");
+        let mut bytes = std::fs::read(&segment).unwrap();
+        *bytes.iter_mut().rfind(|byte| **byte != 0).unwrap() ^= 1;
+        std::fs::write(segment, bytes).unwrap();
+
+        let error = open(dir.path()).unwrap_err();
+        let is_corrupt = matches!(
+            error,
+            StorageError::Open(raft_log::OpenError::Corrupt { .. })
+        );
+        assert!(is_corrupt, "{error}");
+    }
+}

@@ -214,3 +214,26 @@ fn an_idle_writer_updates_the_watermark_once() {
     }
     writer.close().unwrap();
 }
+
+/// One batch of a group commit is enough to ask for the watermark.
+#[test]
+fn a_batch_that_updates_the_watermark_costs_one_more_sync_and_is_never_trimmed() {
+    let disk = SimDisk::new();
+    let mut log = open(&disk);
+    let mut first = job(1, b"first".to_vec());
+    first.update_watermark = true;
+    let second = job(2, b"second".to_vec());
+    let mut batch = Batch::new();
+    first.add_to(&mut batch);
+    second.add_to(&mut batch);
+    let syncs = log.counters().syncs;
+
+    log.commit(&batch).unwrap();
+
+    assert_eq!(log.counters().syncs - syncs, 2);
+    drop(log);
+    disk.restart(Keep::Nothing);
+    let last_byte = used_len(&content(&disk, &segment(1))) - 1;
+    disk.rot(&segment(1), |bytes| bytes[last_byte] ^= 1);
+    assert_matches!(try_open(&disk), Err(OpenError::Corrupt { .. }));
+}

@@ -73,6 +73,8 @@ marks! {
     RolledBack,
     /// The last write of a node was corrupted, and nothing proved that it had been complete.
     LastWriteCorrupted,
+    /// A write of a sole voter was corrupted on a copy of its disk.
+    SoleVoterWriteCorrupted,
     /// A disk rollback or a corrupt last write hit a leader.
     LeaderForgot,
     /// A leader proved to a node that it had forgotten entries.

@@ -487,3 +487,21 @@ fn node_with_lost_entries_does_not_persist_the_sole_voter_flag() {
         assert_eq!(fallback.is_only_voter, claim.is_none());
     }
 }
+
+#[test]
+fn only_a_sole_voter_pays_for_a_watermark_after_each_write() {
+    for voters in [1, 2, 3] {
+        let mut node = Node::start(disk(voters), state());
+        node.run(20 * ELECTION_TICKS);
+        if voters > 1 {
+            let commit = OWN_SNAPSHOT_END.index;
+            node.receive_in(Term(2), |id| Message::Heartbeat { id, commit });
+            node.run(1);
+        }
+
+        assert!(!node.scripted.writes.is_empty());
+        for write in &node.scripted.writes {
+            assert_eq!(write.update_watermark, voters == 1, "{voters} voters");
+        }
+    }
+}

@@ -56,6 +56,7 @@ impl<F: Files> Inspection<F> {
         let DirectoryContent::Log(LogFileNames {
             segment_numbers,
             snapshots,
+            ..
         }) = classify_directory(&self.files, &self.dir)?
         else {
             // The log was there when the inspection began. Another process has removed its files in

@@ -10,9 +10,7 @@ use std::path::PathBuf;
 use super::Remains;
 use super::scan_records::next_record;
 use crate::files::Files;
-use crate::format::{
-    RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, record_checksum_seed,
-};
+use crate::format::{RECORD_HEADER_BYTES, RecordHeader, record_checksum_seed};
 use crate::segment::{Segment, SegmentWindow};
 
 /// The polynomial of CRC-32C, with its bits reversed.
@@ -65,23 +63,22 @@ impl<F: Files> Remains<F> {
     #[must_use]
     pub fn flipped_bits(&self) -> Vec<FlippedBit> {
         let mut flipped_bits = Vec::new();
-        for segment in self.segments() {
+        for (segment, start) in self.segments() {
             // Ignore a read error, and keep the flipped bits found before it.
-            let _ = find_flips_in_segment(&segment, &mut flipped_bits);
+            let _ = find_flips_in_segment(&segment, start, &mut flipped_bits);
         }
         flipped_bits
     }
 }
 
 /// Searches for a flipped bit in each corrupt record whose start is known from the record before
-/// it.
+/// it. The first record is at `offset`.
 fn find_flips_in_segment<F: Files>(
     segment: &Segment<F>,
+    mut offset: u32,
     flipped_bits: &mut Vec<FlippedBit>,
 ) -> io::Result<()> {
     let mut window = segment.window();
-    let mut offset = SEGMENT_HEADER_BYTES;
-
     loop {
         let (header, flipped) = match window.header(offset)? {
             Some(header) => {

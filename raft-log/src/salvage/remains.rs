@@ -15,11 +15,12 @@ use crate::files::{FileHandle, Files, OsFiles};
 use crate::format::{Checkpoint, RecordHeader, RecordType, SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
 use crate::open::LogFileNames;
-use crate::position::RecordId;
-use crate::segment::{Segment, SegmentDir};
+use crate::position::{Position, RecordId};
+use crate::segment::{Segment, SegmentDir, segment_name};
 use crate::snapshot::format::{FOOTER_BYTES, Footer, decode_mark, split_block};
 use crate::snapshot::{self, SnapshotId};
 use crate::superblock::read_full;
+use crate::trimmed_copy::trimmed_position;
 
 /// The approximate maximum size of a chunk. A read skips at most this many bytes to find its first
 /// entry.
@@ -41,7 +42,8 @@ pub struct Run {
 /// A run of entries, or a part of one, with its byte range in a segment.
 struct RunChunk {
     run: Run,
-    segment: u64,
+    /// The position of its file in `Remains::record_files`.
+    file: usize,
     byte_range: Range<u32>,
 }
 
@@ -57,8 +59,17 @@ impl RunChunk {
     }
 }
 
-/// Everything readable in the directory of a log: also entries that were truncated or compacted,
-/// and the files that a [repair](crate::salvage::Salvage::repair) has kept.
+/// A segment, or the copy of a write that was trimmed from one.
+struct RecordFile {
+    name: String,
+    header: SegmentHeader,
+    /// The offset of the first record.
+    start: u32,
+}
+
+/// Everything readable in the directory of a log: also entries that were truncated, compacted or
+/// [trimmed](crate::Recovery::trimmed), and the files that a
+/// [repair](crate::salvage::Salvage::repair) has kept.
 ///
 /// `Remains` takes no lock and changes nothing, so the log may be open. Files that the log removes
 /// later can no longer be read.
@@ -67,15 +78,15 @@ impl RunChunk {
 /// belongs (Raft's Log Matching).
 pub struct Remains<F: Files = OsFiles> {
     segment_dir: SegmentDir<ReadOnly<F>>,
-    /// The header of each segment, by the number in the name of its file.
-    headers: BTreeMap<u64, SegmentHeader>,
+    record_files: Vec<RecordFile>,
+    has_trimmed_write: bool,
     /// All chunks, arranged in layers. The chunks in each layer are in ascending order, and share
     /// no entry. So there are as many layers as an entry has copies.
     layers: Vec<Vec<RunChunk>>,
     /// The snapshots that marks and checkpoints refer to.
     marks: Vec<SnapshotId>,
-    /// The last metadata for each segment and term, with the last entry after its batch.
-    metadata: BTreeMap<(u64, u64), (RecordId, Vec<u8>)>,
+    /// The last metadata for each file and term, with the last entry after its batch.
+    metadata: BTreeMap<(usize, u64), (RecordId, Vec<u8>)>,
 }
 
 impl<F: Files> std::fmt::Debug for Remains<F> {
@@ -95,7 +106,11 @@ impl<F: Files> Remains<F> {
         let names = files
             .list(dir)
             .map_err(|source| Failure::new("list the directory", dir, source))?;
-        let numbers = LogFileNames::from_listing(&names).segment_numbers;
+        let LogFileNames {
+            segment_numbers: numbers,
+            trimmed_copies,
+            ..
+        } = LogFileNames::from_listing(&names);
 
         let origin = match read_superblock(&files, dir, &names)? {
             Some(superblock) => Some(ChecksumInputs::from_superblock(&superblock.content)),
@@ -107,30 +122,49 @@ impl<F: Files> Remains<F> {
 
         let mut remains = Remains {
             segment_dir: SegmentDir::for_salvage(files, dir, &identity, boot),
-            headers: BTreeMap::new(),
+            record_files: Vec::new(),
+            has_trimmed_write: !trimmed_copies.is_empty(),
             layers: Vec::new(),
             marks: Vec::new(),
             metadata: BTreeMap::new(),
         };
 
+        let segments = numbers.into_iter().map(|segment| {
+            let offset = SEGMENT_HEADER_BYTES;
+            (Position { segment, offset }, segment_name(segment))
+        });
+        let copies = trimmed_copies
+            .into_iter()
+            .filter_map(|name| Some((trimmed_position(&name)?, name)));
+
         let mut chunks = Vec::new();
-        for number in numbers {
+        for (start, name) in segments.chain(copies) {
             // Ignore a read error, and keep the records found before it.
-            let _ = remains.scan_segment(number, &mut chunks);
+            let _ = remains.scan_file(name, start, &mut chunks);
         }
         remains.layers = into_disjoint_layers(chunks);
         Ok(remains)
     }
 
-    fn scan_segment(&mut self, number: u64, chunks: &mut Vec<RunChunk>) -> io::Result<()> {
-        let Some(header) = self.segment_dir.find_header(number)? else {
+    fn scan_file(
+        &mut self,
+        name: String,
+        start: Position,
+        chunks: &mut Vec<RunChunk>,
+    ) -> io::Result<()> {
+        let Some(header) = self.segment_dir.find_header(&name, start.segment)? else {
             return Ok(());
         };
-        let segment = self.segment_dir.open_unchecked(number, &header)?;
-        self.headers.insert(number, header);
+        let segment = self.segment_dir.open_unchecked(&name, &header)?;
+        let file = self.record_files.len();
+        self.record_files.push(RecordFile {
+            name,
+            header,
+            start: start.offset,
+        });
 
         let mut window = segment.window();
-        let mut offset = SEGMENT_HEADER_BYTES;
+        let mut offset = start.offset;
         let mut tracker = MetadataTracker::default();
         while let Some((at, header)) = next_record(&mut window, offset)? {
             offset = at + header.disk_bytes() as u32;
@@ -145,7 +179,7 @@ impl<F: Files> Remains<F> {
             }
 
             if let Some((last, metadata)) = tracker.push_record(&header, &body) {
-                self.metadata.insert((number, last.term), (last, metadata));
+                self.metadata.insert((file, last.term), (last, metadata));
             }
 
             match header.record_type {
@@ -158,7 +192,7 @@ impl<F: Files> Remains<F> {
                     };
                     let entry = RunChunk {
                         run,
-                        segment: number,
+                        file,
                         byte_range: at..offset,
                     };
                     append_to_chunks(chunks, entry);
@@ -225,8 +259,8 @@ impl<F: Files> Remains<F> {
     pub fn read(&self, first: RecordId, bytes_max: usize) -> Vec<OwnedRecord> {
         let mut records = Vec::new();
         for chunk in self.chunks_containing(first) {
-            if let Some(header) = self.headers.get(&chunk.segment)
-                && let Ok(segment) = self.segment_dir.open_unchecked(chunk.segment, header)
+            if let Some(file) = self.record_files.get(chunk.file)
+                && let Ok(segment) = self.segment_dir.open_unchecked(&file.name, &file.header)
             {
                 // Ignore a read error, and keep the records read before it.
                 let _ = read_chunk(&segment, chunk, first.index, bytes_max, &mut records);
@@ -300,10 +334,19 @@ impl<F: Files> Remains<F> {
         &self.segment_dir.identity
     }
 
-    pub(super) fn segments(&self) -> impl Iterator<Item = Segment<ReadOnly<F>>> {
-        self.headers
-            .iter()
-            .filter_map(|(&number, header)| self.segment_dir.open_unchecked(number, header).ok())
+    /// Whether opening the log has [trimmed](crate::Recovery::trimmed) a write, and no record was
+    /// appended since.
+    #[must_use]
+    pub fn has_trimmed_write(&self) -> bool {
+        self.has_trimmed_write
+    }
+
+    /// Opens the files with records, each with the offset of its first record.
+    pub(super) fn segments(&self) -> impl Iterator<Item = (Segment<ReadOnly<F>>, u32)> {
+        self.record_files.iter().filter_map(|file| {
+            let segment = self.segment_dir.open_unchecked(&file.name, &file.header);
+            Some((segment.ok()?, file.start))
+        })
     }
 
     /// The finished snapshot files, each with its last entry.
@@ -365,7 +408,7 @@ impl MetadataTracker {
 fn append_to_chunks(chunks: &mut Vec<RunChunk>, entry: RunChunk) {
     match chunks.last_mut() {
         Some(chunk)
-            if chunk.segment == entry.segment
+            if chunk.file == entry.file
                 && chunk.run.term == entry.run.term
                 && chunk.run.last + 1 == entry.run.first
                 && entry.byte_range.start - chunk.byte_range.start < CHUNK_BYTES =>

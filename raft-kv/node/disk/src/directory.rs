@@ -305,7 +305,7 @@ fn open_with_identity<D: BackendFiles<F>, F: Files>(
     );
     if let Some(tail) = &recovery.trimmed {
         warn!(file = %tail.file.display(), offset = tail.offset, bytes = tail.bytes, records = tail.records,
-            "removed an incomplete write at the end of the log. That is normal after a crash, but a corrupted acknowledged write looks the same. If there are other voters, this node asks them before it votes");
+            "removed an incomplete write at the end of the log, which is normal after a crash. If there are other voters, it may also be a corrupted acknowledged write, so this node asks them before it votes");
     }
 
     let member = MemberId {

@@ -1,5 +1,5 @@
 //! The last write of a busy log. Nothing proves that it was complete, so corruption of it looks
-//! like a torn write.
+//! like a torn write. A sole voter has to leave such a proof.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -9,7 +9,14 @@ use raft_core::LogId;
 use raft_log::inspect::{Inspection, Verified};
 use raft_log_sim::SimDisk;
 
+use crate::app::App;
+use crate::coverage::Mark;
+use crate::invariants::check_invariant;
 use crate::node::host::dir;
+use crate::world::{Checked, World};
+
+/// The number of commits between two checks of a sole voter's disk, each of which reads its log.
+const SOLE_VOTER_CHECK_INTERVAL_COMMITS: u64 = 16;
 
 /// Returns the log that a start would find, unless it would notice corruption.
 pub(super) fn verified_log(disk: &SimDisk) -> Option<Verified<SimDisk>> {
@@ -17,6 +24,52 @@ pub(super) fn verified_log(disk: &SimDisk) -> Option<Verified<SimDisk>> {
     let copy = disk.fork();
     copy.kill();
     Inspection::open_with(copy, dir()).ok()?.verify().ok()
+}
+
+impl<A: App> World<A> {
+    /// Checks that a sole voter would notice corruption of the write that has just become durable,
+    /// because it may acknowledge that write now (I34). The corruption hits a copy of its disk.
+    pub(crate) fn check_last_write_of_sole_voter(&mut self, host: usize) -> Checked {
+        let machine = &self.hosts[host];
+        let Some(process) = machine.process.as_ref().filter(|process| process.leads()) else {
+            return Ok(());
+        };
+        let me = process.replica.identity().member;
+        let raft = process.replica.raft();
+        if !raft.is_some_and(|raft| raft.membership().is_only_voter(me))
+            || process.commits % SOLE_VOTER_CHECK_INTERVAL_COMMITS != 1
+        {
+            return Ok(());
+        }
+        let Some(Verified { end, recovery, .. }) = verified_log(&machine.disk) else {
+            return Ok(());
+        };
+
+        let copy = machine.disk.fork();
+        // The padding after the last record is shorter than 8 bytes.
+        let in_last_record = end.offset as usize - 8;
+        copy.rot(&segment_path(end.segment), |segment| {
+            segment[in_last_record] ^= 1;
+        });
+        self.hit_mark(Mark::SoleVoterWriteCorrupted);
+
+        let written = recovery.last_index;
+        let kept = verified_log(&copy).map(|log| log.recovery.last_index);
+        check_invariant(
+            kept.is_none_or(|kept| kept == written),
+            "I34 a sole voter drops no write silently",
+            || {
+                format!(
+                    "node {} has written entry {written}, and after one flipped bit it would start with the entries up to {kept:?}",
+                    host + 1
+                )
+            },
+        )
+    }
+}
+
+fn segment_path(number: u64) -> PathBuf {
+    dir().join(format!("{number:020}.seg"))
 }
 
 /// The bytes of a segment that no watermark covers.
@@ -38,7 +91,7 @@ impl LastWrite {
             return None;
         }
 
-        let file = dir().join(format!("{:020}.seg", end.segment));
+        let file = segment_path(end.segment);
         Some(Self {
             range: durable.offset as usize..end.offset as usize,
             intact: disk.fork(),

@@ -37,6 +37,7 @@
 //! | I31 | Only a member that was corrupted or rolled back is reported to have lost acknowledged entries |
 //! | I32 | No node reports a fork, because the faults stay within the limits of `docs/reference/rollbacks.md` |
 //! | I33 | A survey gives up only after its timeout, which counts the time that another node has missed the voter |
+//! | I34 | A sole voter cannot mistake a corrupted durable write for a torn one |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version is upgraded |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |

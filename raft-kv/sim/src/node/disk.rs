@@ -62,7 +62,9 @@ impl<A: App> World<A> {
 
         process.writes_in_progress = process.jobs.len().min(GROUP_COMMIT_WRITES_MAX);
         process.write_began = self.events.now();
-        let delay = self.disk_time(host);
+        let mut writes = process.jobs.iter().take(process.writes_in_progress);
+        let syncs = 1 + u32::from(writes.any(|write| write.update_watermark));
+        let delay = self.disk_time_of(host, syncs);
         self.events
             .schedule_in(delay, Event::WriteDone { host, epoch });
     }
@@ -135,6 +137,7 @@ impl<A: App> World<A> {
         }
 
         self.checks.on_durable(host, member, job)?;
+        self.check_last_write_of_sole_voter(host)?;
         if matches!(
             self.hosts[host].data_state,
             DataState::Intact | DataState::Claimed
@@ -265,7 +268,7 @@ impl<A: App> World<A> {
     }
 }
 
-/// Writes all batches to the log with one sync.
+/// Writes all batches to the log in one commit.
 pub(crate) fn commit(log: &mut Log<SimDisk>, batches: &[OwnedBatch]) -> Result<(), WriteError> {
     let mut batch = Batch::new();
     for unit in batches {

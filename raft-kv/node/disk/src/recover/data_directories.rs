@@ -46,7 +46,7 @@ pub(super) struct LogSummary {
     cluster: Option<ClusterId>,
     /// The last entry that the log has had. None if that is unknown.
     pub(super) last: Option<LogId>,
-    /// Whether the log ends with unreadable bytes, which a starting node would trim.
+    /// Whether the log ends with unreadable bytes, which a starting node would trim or has trimmed.
     has_incomplete_write: bool,
 }
 
@@ -242,6 +242,7 @@ impl<F: Files> Directory<F> {
         }
 
         let mut log_summary = log_summary?;
+        log_summary.has_incomplete_write |= readable_log.has_trimmed_write();
         let initial_membership = first_membership(best_log);
         let heads: Vec<SnapshotHead> = snapshots.iter().filter_map(read_head_of_copy).collect();
         let cluster_id_in_files = stored_metadata(best_log)

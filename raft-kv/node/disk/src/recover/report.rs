@@ -98,8 +98,8 @@ impl Report {
     /// Whether the files show that the backup has all committed entries: no entry is unapplied, and
     /// the end of the log is known for a quorum (paper §5.4.1). False during joint consensus.
     ///
-    /// No file shows that a directory is an older copy, or that the last writes before a crash were
-    /// erased, by corruption or by a restart that treated them as incomplete.
+    /// No file shows that a directory is an older copy, or that corruption has erased the last
+    /// writes before a crash without a trace.
     #[must_use]
     pub fn has_all_entries(&self) -> bool {
         self.unapplied.is_none()

@@ -8,10 +8,11 @@
 
 use raft_core::{FetchId, Index, Membership, repair, tuning};
 use raft_node_machine::wire::SnapshotFile;
+use raft_node_protocol::{FileKind, ProblemKind};
 
 use super::membership_announcer::publish_committed_membership;
 use super::{LocalNode, Outbox};
-use crate::{Action, Corruption, Exit, RepairAction, WorkerJob};
+use crate::{Action, BackendReport, Corruption, Exit, RepairAction, WorkerJob};
 
 /// The delay before the node retries a request for a new log segment, in election timeouts.
 const SEGMENT_RETIRE_RETRY_TIMEOUTS: u64 = 5;
@@ -25,6 +26,7 @@ pub(crate) struct CorruptionRepair {
     /// When to repeat the pending request for a new log segment, in ticks since the start.
     retire_retry_at_ticks: Option<u64>,
     unrecorded_membership: Option<UnrecordedMembership>,
+    has_corrupt_values: bool,
 }
 
 /// A membership whose write to the file `members` has failed, and will be retried.
@@ -56,6 +58,21 @@ impl CorruptionRepair {
             Some(RepairAction::RewriteMembers) => rewrite_members_file(local, out),
             None => {}
         }
+    }
+
+    /// Whether a corrupt data file may hold current values. Their only other copy may be in a
+    /// compacted log segment, where a recovery can find it.
+    pub(crate) fn has_corrupt_values(&self) -> bool {
+        self.has_corrupt_values
+    }
+
+    pub(crate) fn on_backend_report(&mut self, report: &BackendReport) {
+        let mut files = report.corrupt_files.iter();
+        let has_corrupt_file = files.any(|file| file.kind == FileKind::Data);
+        // A recovery saves no old revisions, so keeping segments for one would only fill the disk.
+        let mut problems = report.problems.iter();
+        let is_only_history = problems.any(|problem| problem.kind == ProblemKind::OldValueLost);
+        self.has_corrupt_values = has_corrupt_file && !is_only_history;
     }
 
     fn on_corrupt_segment(&mut self, number: u64, local: &LocalNode, out: &mut impl Outbox) {

@@ -82,6 +82,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             garbage_since.is_none_or(|since| since > at)
         };
         self.defragmentation.poll(has_freed_space, &mut self.local);
+        self.corruption.on_backend_report(&self.backend.report());
         self.corruption
             .retry_segment_retirement(&self.local, &mut self.actions);
     }

@@ -65,7 +65,15 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .raft()
             .is_some_and(|raft| raft.leader().is_some());
 
+        // No other node could return a write that a sole voter takes for torn after corruption, so
+        // its log must prove each write durable before the write counts. Begin during joint
+        // consensus: the entry that ends it lets this node commit its earlier entries alone.
+        let commits_alone =
+            (self.local.raft()).is_some_and(|raft| raft.membership().voters() == [member.node]);
+
         let mut batch = type_conversions::log_batch(cluster, job, mark);
+        batch.update_watermark = commits_alone;
+        batch.keep_obsolete_files = self.corruption.has_corrupt_values();
         batch.fallback = state.map(|state| encode_fallback(cluster, state, is_only_voter));
         batch.remove_corrupt_files = self.is_hard_state_without_claim && has_leader;
         batch
