@@ -440,9 +440,10 @@ fn an_unusable_data_directory_causes_exit_status_3() {
     let arguments = single_node_arguments(&dir, port());
     let node = start(&arguments);
     node.wait_for_log_line("role=\"leader\"");
+    // The other process may end, so this is no lasting failure.
     assert_fails_with(
         &single_node_arguments(&dir, port()),
-        3,
+        1,
         &["in use by another process"],
     );
     node.signal(Signal::TERM);
@@ -554,11 +555,12 @@ fn a_member_list_that_differs_from_the_membership_is_logged() {
 }
 
 /// The n-th sync of each thread fails, for every n from the first sync in a new directory to those
-/// of a leader. The process logs one line and exits with status 3. It must not try the sync again:
-/// the kernel has dropped the pages by then, so a second sync would appear to succeed. F-L8.
+/// of a leader. The process logs one line and exits with status 1, so that it is restarted. It must
+/// not try the sync again: the kernel has dropped the pages by then, so a second sync would appear
+/// to succeed. F-L8.
 #[test]
 #[ignore = "needs strace"]
-fn a_failed_sync_causes_exit_status_3() {
+fn a_failed_sync_causes_exit_status_1() {
     let home = tempfile::tempdir().unwrap();
     for (failed, sync) in (1..40).enumerate() {
         let mut arguments = single_node_arguments(&home.path().join(sync.to_string()), port());
@@ -604,7 +606,7 @@ fn a_failed_sync_causes_exit_status_3() {
             assert!(failed >= 5, "only {failed} syncs before a leader commits");
             return;
         }
-        assert_eq!(child.wait().unwrap().code(), Some(3), "sync {sync}: {last}");
+        assert_eq!(child.wait().unwrap().code(), Some(1), "sync {sync}: {last}");
         assert!(
             last.starts_with("error: ") && last.contains("Input/output error"),
             "{last}"

@@ -2,12 +2,12 @@
 
 use raft_log::inspect::ReadOnly;
 use raft_log::salvage::Remains;
-use raft_log::{Batch, Log, RecordId, advanced};
-use raft_log_sim::{Fault, SimDisk};
+use raft_log::{Batch, Log, OpenError, RecordId, advanced};
+use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
 use crate::common::{
-    after_power_losses, append, content, open, open_with, record, recover, rotate, segment,
-    snapshot_file, try_open, used_len,
+    after_power_losses, append, assert_matches, content, open, open_with, record, recover, rotate, segment,
+    snapshot_file, superblock, try_open, used_len,
 };
 use crate::harness::{dir, options};
 
@@ -155,7 +155,7 @@ fn a_deferred_cleanup_keeps_an_old_snapshot_until_the_next_one() {
     mark_snapshot(&mut log);
     drop(log);
     // The removal of the first snapshot was not durable.
-    disk.restart(raft_log_sim::Keep::Nothing);
+    disk.restart(Keep::Nothing);
     assert!(disk.files().contains(&old));
 
     let mut deferring = options();
@@ -166,4 +166,19 @@ fn a_deferred_cleanup_keeps_an_old_snapshot_until_the_next_one() {
 
     mark_snapshot(&mut log);
     assert!(!disk.files().contains(&old));
+}
+
+/// On a copy-on-write file system, even an overwrite needs space.
+#[test]
+fn an_opening_that_cannot_overwrite_its_files_frees_the_prepared_segment() {
+    let disk = SimDisk::new();
+    append(&mut open(&disk), 100).unwrap();
+    assert!(disk.files().contains(&segment(2)));
+    disk.fail_next(Operation::Write, &superblock(), Fault::NoSpace);
+
+    let error = try_open(&disk).unwrap_err();
+
+    assert_matches!(&error, OpenError::Io(failure) if failure.is_full());
+    assert!(!disk.files().contains(&segment(2)));
+    assert_eq!(open(&disk).last_index(), 1);
 }

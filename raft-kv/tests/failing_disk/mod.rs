@@ -271,7 +271,7 @@ async fn a_node_stops_if_the_sync_of_any_file_fails() {
             .wait_for_log_line(1, "a sync failed, so this node stopped");
         assert!(why.contains(name), "{why}");
         let node = cluster.nodes.local.node(1).unwrap();
-        assert_eq!(node.wait(WAIT_TIMEOUT).unwrap().code(), Some(3));
+        assert_eq!(node.wait(WAIT_TIMEOUT).unwrap().code(), Some(1));
         writes.abort();
     }
 }

@@ -19,11 +19,17 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 26] = [
+const NEEDS: [Need; 27] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
         advice: "run `apt-get install gcc-aarch64-linux-gnu libc6-dev-arm64-cross`",
+    },
+    Need {
+        name: BTRFS,
+        probe: r#"dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT && truncate -s 128M "$dir/image" &&
+            mkfs.btrfs -q "$dir/image" && unshare --mount mount -o loop "$dir/image" "$dir""#,
+        advice: "install the package btrfs-progs, and run as root on a kernel with Btrfs and loop devices",
     },
     Need {
         name: "c++",
@@ -152,7 +158,9 @@ const NEEDS: [Need; 26] = [
     },
 ];
 
-/// The one need in the list that CI may lack, because many containers forbid network namespaces.
+/// A need that CI may lack, because it depends on the kernel of the host.
+const BTRFS: &str = "btrfs";
+/// A need that CI may lack, because many containers forbid network namespaces.
 const NETWORK_NAMESPACES: &str = "network namespaces";
 
 /// A test or a check that did not run.
@@ -184,7 +192,7 @@ pub(crate) fn are_met(check: &str, needs: &str) -> Result<bool> {
             push_skipped(SkippedCheck {
                 what: check.to_owned(),
                 advice: need.advice.to_owned(),
-                is_excused: name == NETWORK_NAMESPACES,
+                is_excused: matches!(name, BTRFS | NETWORK_NAMESPACES),
             });
         }
     }

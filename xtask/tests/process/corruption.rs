@@ -94,6 +94,30 @@ fn one_corrupt_node_is_repaired_automatically() {
     assert_eq!(cluster.get("last"), "needle");
 }
 
+/// The node is killed at once, so that its log is never idle after the write.
+#[test]
+fn a_sole_voter_does_not_take_its_corrupt_last_write_for_a_torn_one() {
+    let mut cluster = started_with(1, ELECTION_TIMEOUT, &[]);
+    put(&mut cluster.shell_with_long_timeout(), "last", "needle");
+    cluster.kill(1);
+    corrupt_last_write(&cluster, 1);
+    let segments = |cluster: &TestCluster| {
+        let paths = files(cluster, 1, ".seg").into_iter();
+        Vec::from_iter(paths.map(|path| fs::read(path).unwrap()))
+    };
+    let before = segments(&cluster);
+
+    cluster.start(1).unwrap();
+
+    let status = cluster.node(1).unwrap().wait(WAIT_TIMEOUT).unwrap();
+    assert_eq!(status.code(), Some(3));
+    cluster.wait_for_log(1, "there is no other voter");
+    assert!(
+        segments(&cluster) == before,
+        "the start has changed the log"
+    );
+}
+
 #[test]
 fn nodes_repair_each_other_after_corruption_of_every_file() {
     let flags = [

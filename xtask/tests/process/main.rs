@@ -12,6 +12,7 @@ mod api_server;
 mod availability;
 mod backup;
 mod browser;
+mod btrfs;
 mod ci_command;
 mod cluster_command;
 mod cluster_inspection;

@@ -94,13 +94,13 @@ pub(crate) fn for_corruption(findings: &Findings) -> &'static str {
     if findings.is_restored_state_corrupt {
         "check the disk, remove the directory, and run `raft-kv restore` again"
     } else if findings.lacks_file && findings.has_one_voter {
-        "put this node's own file back. If it is lost, copy the directory, and try to start the node. If that fails, restore a backup, or save what is left with `raft-kv recover`"
+        "put this node's own file back. If it is lost, try to start the node. If that fails, restore a backup, or save what is left with `raft-kv recover`"
     } else if findings.lacks_file {
         "put this node's own file back. If it is lost, try to start the node. If that fails, replace the node, using an empty directory"
     } else if findings.has_one_voter && findings.needs_other_nodes {
         "check the disk. No other voter has a copy, so restore a backup, or save what is left with `raft-kv recover`"
     } else if findings.has_one_voter {
-        "check the disk, and copy the directory: `raft-kv recover` may find a copy of a corrupt value in old segments, which a start can overwrite. Then start the node, and run `raft-cli check --files`. No other voter has a copy of a corrupt value or history file, so `raft-cli status` says how to discard it"
+        "check the disk. No other voter has a copy of a corrupt value, but `raft-kv recover` may find one in old segments. Or start the node, and run `raft-cli check --files`; `raft-cli status` then says how to discard a corrupt value or history file"
     } else {
         "check the disk, start the node, and run `raft-cli check --files`. The node repairs its files from the other nodes, or says why it cannot"
     }

@@ -15,6 +15,7 @@ mod log;
 mod nonblocking_output;
 mod recovery_report;
 mod serve;
+mod serve_exit_status;
 mod settings;
 mod stderr;
 mod system;
@@ -39,10 +40,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit status for invalid options or an invalid configuration.
 const EXIT_USAGE: u8 = 2;
-/// The exit status if the data directory is corrupt, in use, not writable, halted, or belongs to
-/// another node.
+/// The exit status if a data directory or a backup cannot be used, for example because it is
+/// corrupt, halted, or belongs to another node.
 const EXIT_DATA: u8 = 3;
-/// The exit status for errors that concern neither the options nor the data directory.
+/// The exit status for all other errors, such as a full disk.
 const EXIT_OTHER: u8 = 1;
 
 /// An error that ends the process: the exit status, a message, and an optional hint.

@@ -4,9 +4,8 @@ use std::io::{self, IsTerminal, Read};
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, ReplicaError, Server, StartError};
+use raft_kv::{Exit, NodeStartError, Server, StartError};
 use raft_kv_api::access::AUDIT_TARGET;
-use raft_node_replica::bootstrap::BootstrapError;
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, info, warn};
@@ -20,7 +19,8 @@ use crate::settings::Settings;
 use crate::system::{self, ReloadSignal, StopSignals};
 use crate::systemd::Supervisor;
 use crate::{
-    EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, error_hints, etcd_flag_advice, stderr,
+    EXIT_OTHER, EXIT_USAGE, Failure, audit_log, error_hints, etcd_flag_advice, serve_exit_status,
+    stderr,
 };
 
 /// Runs a node until it is told to stop.
@@ -138,7 +138,7 @@ async fn run_node(settings: Settings) -> Result<(), Failure> {
         }
         exit => Err(Failure {
             hint: error_hints::for_node_exit(&exit, &data_dir),
-            ..Failure::new(exit_status(&exit), exit.to_string())
+            ..Failure::new(serve_exit_status::for_node_exit(&exit), exit.to_string())
         }),
     }
 }
@@ -155,42 +155,7 @@ fn start_failure(error: &StartError, matches: &ArgMatches) -> Failure {
     let message = replace_fields_with_flags(&error.to_string(), Some(matches));
     Failure {
         hint: error_hints::for_start_error(error),
-        ..Failure::new(exit_status_for_start_error(error), message)
-    }
-}
-
-fn exit_status_for_start_error(error: &StartError) -> u8 {
-    // The only other start error is an invalid setting of the store.
-    let StartError::Node(error) = error else {
-        return EXIT_USAGE;
-    };
-
-    match error {
-        // Do not treat TLS errors as wrong usage, so that the service is restarted: the certificate
-        // may be renewed, or the clock corrected.
-        NodeStartError::Config(NodeConfigError::Tls(_) | NodeConfigError::TlsPermission(_)) => {
-            EXIT_OTHER
-        }
-        NodeStartError::Config(_)
-        | NodeStartError::Replica(ReplicaError::Config(_) | ReplicaError::InitialMembers(_)) => {
-            EXIT_USAGE
-        }
-        NodeStartError::Directory(_) | NodeStartError::Replica(_) => EXIT_DATA,
-        _ => EXIT_OTHER,
-    }
-}
-
-fn exit_status(exit: &Exit) -> u8 {
-    match exit {
-        Exit::Log(_)
-        | Exit::Sync(_)
-        | Exit::DirectoryLost(_)
-        | Exit::Snapshot(_)
-        | Exit::Fatal(
-            Fatal::CannotBootstrap(BootstrapError::OtherIncarnation { .. }) | Fatal::Apply { .. },
-        ) => EXIT_DATA,
-        Exit::Fatal(fatal) if fatal.reason_to_halt().is_some() => EXIT_DATA,
-        _ => EXIT_OTHER,
+        ..Failure::new(serve_exit_status::for_start_error(error), message)
     }
 }
 
@@ -272,7 +237,7 @@ fn init_logging(settings: &Settings) -> Result<(), Failure> {
     if let Some(path) = &settings.audit_log {
         audit_log::start_writer(path).map_err(|error| {
             let message = format!("--audit-log: cannot open {}: {error}", path.display());
-            Failure::new(EXIT_USAGE, message)
+            Failure::new(serve_exit_status::for_file_in_settings(&error), message)
         })?;
         let level = if settings.audit_keys {
             LevelFilter::DEBUG

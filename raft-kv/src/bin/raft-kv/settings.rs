@@ -12,7 +12,7 @@ use raft_kv_command_line::{advice, environment};
 use toml::{Table, Value};
 
 use crate::flags::{LogFormat, ServeFlags, replace_fields_with_flags};
-use crate::{EXIT_USAGE, Failure, usage_failure};
+use crate::{EXIT_USAGE, Failure, serve_exit_status, usage_failure};
 
 /// The valid settings for `serve`.
 pub(crate) struct Settings {
@@ -43,8 +43,7 @@ impl Settings {
         let mut matches = parse(serve.clone())?;
         let mut config_file = Table::new();
         if let Some(path) = matches.get_one::<PathBuf>("config") {
-            config_file = read_config_file(path)
-                .map_err(|message| invalid_settings_failure(&message, &matches))?;
+            config_file = read_config_file(path, &matches)?;
             let serve = with_file_as_defaults(serve, &config_file)
                 .map_err(|error| config_file_failure(path, &error))?;
             matches = parse(serve)?;
@@ -80,12 +79,19 @@ fn invalid_settings_failure(message: &str, matches: &ArgMatches) -> Failure {
     )
 }
 
-fn read_config_file(path: &Path) -> Result<Table, String> {
+fn read_config_file(path: &Path, matches: &ArgMatches) -> Result<Table, Failure> {
     let path_text = path.display();
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("`config`: cannot read {path_text}: {error}"))?;
-    text.parse()
-        .map_err(|error| format!("`config`: {path_text} is invalid: {error}"))
+    let text = std::fs::read_to_string(path).map_err(|error| {
+        let message = format!("`config`: cannot read {path_text}: {error}");
+        Failure {
+            exit_status: serve_exit_status::for_file_in_settings(&error),
+            ..invalid_settings_failure(&message, matches)
+        }
+    })?;
+    text.parse().map_err(|error| {
+        let message = format!("`config`: {path_text} is invalid: {error}");
+        invalid_settings_failure(&message, matches)
+    })
 }
 
 /// Replaces the defaults of the options by the values in a file.
