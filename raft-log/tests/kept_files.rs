@@ -6,8 +6,8 @@ use raft_log::{Batch, Log, OpenError, RecordId, advanced};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
 use crate::common::{
-    after_power_losses, append, assert_matches, content, open, open_with, record, recover, rotate, segment,
-    snapshot_file, superblock, try_open, used_len,
+    after_power_losses, append, assert_matches, content, open, open_with, record, recover, rotate,
+    segment, snapshot_file, superblock, try_open, used_len,
 };
 use crate::harness::{dir, options};
 

@@ -202,7 +202,8 @@ fn unrepairable_cluster_reports_corruption_and_keeps_its_files() {
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{output:?}");
+    assert_eq!(output.status.code(), Some(4), "{output:?}");
+    assert!(cluster.path("rest.snap").exists());
     assert!(
         text.contains("no readable copy") && text.contains("LOST: entry"),
         "{text}"

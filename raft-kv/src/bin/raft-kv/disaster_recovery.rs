@@ -16,7 +16,9 @@ use raft_node_protocol::StateKind;
 use serde_json::{Value, json};
 
 use crate::flags::{LogFormat, RecoverFlags, RestoreFlags, replace_fields_with_flags};
-use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal, recovery_report};
+use crate::{
+    EXIT_DATA, EXIT_LOSS, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal, recovery_report,
+};
 
 /// Creates the data directory of a new cluster's node, and prints what it contains.
 pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
@@ -235,7 +237,14 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
         LogFormat::Json => writeln!(out, "{}", recovery_report::to_json(flags, &recovered)),
         LogFormat::Text => recovery_report::write_text(&mut *out, flags, &recovered),
     };
-    write_result.map_err(|error| stdout_failure(&error))
+    write_result.map_err(|error| stdout_failure(&error))?;
+
+    if recovery_report::has_known_loss(&recovered) {
+        let message =
+            "the backup was written, but lacks the keys or entries that the report lists as lost";
+        return Err(Failure::new(EXIT_LOSS, message));
+    }
+    Ok(())
 }
 
 fn stdout_failure(error: &io::Error) -> Failure {

@@ -30,8 +30,9 @@ pub(crate) enum CliCommand {
     /// override the environment, which overrides the file. An empty variable counts as unset.
     /// SIGTERM or Ctrl-C stops the node. SIGHUP reloads the certificates immediately.
     ///
-    /// Exit status: 0 stopped; 2 invalid options; 3 the data directory is beyond repair, in use or
-    /// not writable, belongs to another node, or was halted after a split brain; 1 other error.
+    /// Exit status: 0 stopped; 2 invalid options; 3 an operator has to act, because the data
+    /// directory is beyond repair, denies access, belongs to another node, or was halted after a
+    /// split brain; 1 a restart may help, as after a full disk or an I/O error.
     Serve(ServeFlags),
     /// Check the settings of `serve`, and show where each comes from
     ///
@@ -65,16 +66,13 @@ pub(crate) enum CliCommand {
     /// without the keys that cannot be read. Lines that start with LOST say what is missing. Create
     /// a new cluster from the file with `raft-kv restore`.
     ///
-    /// Run this before you restart a corrupt node. A restart erases a last write that looks
-    /// incomplete, which this command may be able to repair.
-    ///
     /// This command recovers only the key-value store. For an application with a database, see
     /// "Import and disaster recovery after quorum loss" in docs/guide/databases.md.
     ///
-    /// Exit status: 0 a backup was written, even if it is incomplete; 2 wrong usage or only empty
-    /// directories; 3 nothing can be saved, or a directory is in use or was written by another
-    /// application or a newer release; 1 other error, such as a full disk; 128+N stopped by signal
-    /// N.
+    /// Exit status: 0 a backup was written, and no loss is known; 4 a backup was written, but the
+    /// report says LOST; 2 wrong usage or only empty directories; 3 nothing can be saved, or a
+    /// directory is in use or was written by another application or a newer release; 1 other error,
+    /// such as a full disk; 128+N stopped by signal N.
     Recover(RecoverFlags),
     /// Migrate from etcd: create a backup from a running etcd cluster
     ///

@@ -43,6 +43,8 @@ const EXIT_USAGE: u8 = 2;
 /// The exit status if a data directory or a backup cannot be used, for example because it is
 /// corrupt, halted, or belongs to another node.
 const EXIT_DATA: u8 = 3;
+/// The exit status if `recover` has written a backup that is known to lack keys or entries.
+const EXIT_LOSS: u8 = 4;
 /// The exit status for all other errors, such as a full disk.
 const EXIT_OTHER: u8 = 1;
 

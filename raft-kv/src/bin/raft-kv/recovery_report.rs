@@ -63,6 +63,11 @@ pub(crate) fn write_text(
     )
 }
 
+/// Whether the report has a line that starts with LOST.
+pub(crate) fn has_known_loss(recovered: &Recovered) -> bool {
+    !recovered.lost.is_empty() || recovered.report.unapplied.is_some()
+}
+
 /// Whether the node of any directory has halted after a split brain.
 fn has_halted_node(recovered: &Recovered) -> bool {
     let mut candidates = recovered.report.used_directories.iter();
@@ -233,7 +238,7 @@ fn write_data_loss_verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Re
     if recovered.is_complete() {
         writeln!(
             out,
-            "a quorum is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or the last writes before a crash were erased, by corruption or by a start that logged \"removed an incomplete write\""
+            "a quorum is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or corruption has erased the last writes before a crash without a trace"
         )?;
         if has_halted_node(recovered) {
             return Ok(());
@@ -244,7 +249,7 @@ fn write_data_loss_verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Re
         );
     }
 
-    if recovered.lost.is_empty() && recovered.report.unapplied.is_none() {
+    if !has_known_loss(recovered) {
         writeln!(
             out,
             "acknowledged writes after entry {} may be lost: only the intact logs of a quorum could rule that out",
