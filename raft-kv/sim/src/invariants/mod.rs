@@ -47,7 +47,7 @@
 //! | L12 | All voters report a member whose output or state diverges, and the entry. The report ends with its cause, and idle members compare nothing |
 //! | L13 | Leadership returns to the voter with the highest priority, and stays there |
 //! | L14 | A wiped voter is readmitted, if the nodes are told to do that |
-//! | L15 | While the faults are frozen, a write commits if `health` passes |
+//! | L15 | While the faults are frozen, a write of 2 KB commits if `health` passes |
 //! | L16 | It also commits after as many voters have stopped as `health --all` or the failure tolerance allows |
 //! | L17 | It also commits after the leader has accepted a removal without force |
 //! | L18 | Without faults, `health --all` passes, and the failure tolerance counts all voters |

@@ -16,7 +16,7 @@
 const TIMELY_PONG_TIMEOUTS: u64 = 2;
 /// For how many election timeouts the response to a probe counts. Each timeout has one probe.
 const PROBE_RESPONSE_TIMEOUTS: u64 = 3;
-/// How often the pause after a lost probe can double. It begins at one election timeout.
+/// How often the pause after lost probes can double, from one election timeout.
 const BACKOFF_DOUBLINGS_MAX: u32 = 3;
 /// After how many late pongs in a row a link is described as slow.
 const LATE_PONGS_MIN: u32 = 4;
@@ -52,7 +52,8 @@ pub(super) struct LinkQuality {
     probe_answered_at_ms: Option<u64>,
     /// The send time of the first probe since the last response or the last lost connection.
     open_probe_sent_ms: Option<u64>,
-    /// How many connections have broken on a probe since the last response to one.
+    loses_large_packets: bool,
+    /// How many connections have broken on a probe in a row, while the member kept responding.
     lost_probes: u32,
     next_probe_at_ms: u64,
 }
@@ -67,7 +68,7 @@ impl LinkQuality {
     /// Whether the connection for entries has broken on a probe, while a ping has passed. Unlike a
     /// late response, that cannot come from a long queue.
     pub(super) fn loses_large_packets(&self) -> bool {
-        self.lost_probes > 0
+        self.loses_large_packets
     }
 
     /// The round-trip time, if it has been too long for a while.
@@ -89,9 +90,15 @@ impl LinkQuality {
     /// Makes a probe due, unless the link loses them. Each loss ends in a new connection, which
     /// must not cut the backoff short.
     pub(super) fn probe_soon(&mut self) {
-        if !self.loses_large_packets() {
+        if self.lost_probes == 0 {
             self.next_probe_at_ms = 0;
         }
+    }
+
+    /// Ends the backoff, because the member is down or cut off. It may return on a repaired link.
+    pub(super) fn record_silence(&mut self) {
+        self.open_probe_sent_ms = None;
+        self.lost_probes = 0;
     }
 
     /// Records the pong for the newest ping so far. `sent_ms` must not lie in the future.
@@ -108,6 +115,7 @@ impl LinkQuality {
     pub(super) fn record_probe_response(&mut self, clock: LinkClock) {
         self.probe_answered_at_ms = Some(clock.now_ms);
         self.open_probe_sent_ms = None;
+        self.loses_large_packets = false;
         self.lost_probes = 0;
     }
 
@@ -123,11 +131,17 @@ impl LinkQuality {
         };
         // A member that has not answered the pings either is down or cut off.
         if acked_ping_sent_ms.is_none_or(|sent_ms| sent_ms < probe_sent_ms) {
+            self.probe_soon();
             return;
         }
 
-        let pause_ms = clock.election_timeout_ms << self.lost_probes.min(BACKOFF_DOUBLINGS_MAX);
+        // Repeat the first lost probe at once, because any connection may break once.
+        let pause_ms = match self.lost_probes {
+            0 => 0,
+            lost => clock.election_timeout_ms << lost.min(BACKOFF_DOUBLINGS_MAX),
+        };
         self.next_probe_at_ms = clock.now_ms + pause_ms;
+        self.loses_large_packets = true;
         self.lost_probes = self.lost_probes.saturating_add(1);
     }
 }
@@ -193,7 +207,7 @@ mod tests {
     fn lost_probes_are_repeated_less_often_until_one_is_answered() {
         let mut link = LinkQuality::default();
         let mut now_ms = 0;
-        for pause_ms in [1000, 2000, 4000, 8000, 8000] {
+        for pause_ms in [0, 2000, 4000, 8000, 8000] {
             assert!(link.take_due_probe(at(now_ms)));
             link.record_lost_connection(Some(now_ms + 1500), at(now_ms + 2000));
             assert!(link.loses_large_packets());
@@ -206,6 +220,20 @@ mod tests {
         link.record_pong(now_ms, at(now_ms));
         link.record_probe_response(at(now_ms));
         assert!(link.is_usable(at(now_ms)));
+    }
+
+    #[test]
+    fn member_that_returns_after_a_silence_is_probed_at_once() {
+        let mut link = LinkQuality::default();
+        for now_ms in [0, 10_000, 20_000, 30_000] {
+            assert!(link.take_due_probe(at(now_ms)));
+            link.record_lost_connection(Some(now_ms), at(now_ms + 2000));
+        }
+
+        link.record_silence();
+        link.probe_soon();
+        assert!(link.take_due_probe(at(33_000)));
+        assert!(link.loses_large_packets(), "only a response refutes that");
     }
 
     #[test]

@@ -135,6 +135,10 @@ impl Pings {
                 ..PingedPeer::default()
             });
 
+            if self.awake_ms - peer.responded_at_ms >= silence_threshold_ms(local) {
+                peer.link.record_silence();
+            }
+
             let ping = |sent_ms| PingMessage::Ping { boot, sent_ms };
             out.send(member.node, PeerMessage::Ping(ping(clock.now_ms)));
 
