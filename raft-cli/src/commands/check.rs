@@ -25,6 +25,9 @@ pub(crate) struct CheckArgs {
     /// Scrub the files of the members, and repair corruption
     #[arg(long)]
     files: bool,
+    /// Resume writes although the members differ and no majority agrees; this repairs nothing
+    #[arg(long, conflicts_with = "files")]
+    accept_divergence: bool,
     #[command(flatten)]
     of_files: ScrubArgs,
 }
@@ -34,8 +37,25 @@ pub(super) async fn check(context: &mut Context, args: &CheckArgs) -> Outcome {
         return scrub(context, &args.of_files).await;
     }
 
+    if args.accept_divergence {
+        return accept_divergence(context).await;
+    }
+
     let compared = context.client().compare_states().await?;
     print_divergence_check(context, &compared)
+}
+
+async fn accept_divergence(context: &mut Context) -> Outcome {
+    context.client().accept_divergence().await?;
+
+    if context.output.is_json() {
+        context.output.write_json(&json!({ "accepted": true }))?;
+    } else {
+        context.output.write_line(format_args!(
+            "the divergence that the members know now no longer stops writes; nothing was repaired"
+        ))?;
+    }
+    Ok(())
 }
 
 impl From<DivergenceCheckError> for Failure {
@@ -65,7 +85,7 @@ impl From<DivergenceCheckError> for Failure {
 
 /// The hint after replica divergence. It does not recommend the majority's data, because a member
 /// may have copied its state from another.
-const DIVERGENCE_HINT: &str = "stop writing, and keep a copy of all data directories. Members that agree may have copied the same \
+const DIVERGENCE_HINT: &str = "keep a copy of all data directories. Members that agree may have copied the same \
     fault, so find out which data is right before you replace any: see \"Replica divergence\" in docs/operations/troubleshooting.md";
 
 /// Returns a failure if the replicas have diverged, or if a member could not be compared.

@@ -93,6 +93,15 @@ impl Client {
         self.inner.compare_states().await
     }
 
+    /// Lets the cluster accept writes again although its members differ and no majority agrees. This
+    /// covers the divergence that the members know now, and repairs nothing.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub async fn accept_divergence(&self) -> Result<(), AdminError> {
+        self.inner.accept_divergence().await
+    }
+
     /// Starts a backup. It contains every write that was acknowledged before this call. The client
     /// fetches it from the node that is the leader now, even if another node becomes the leader
     /// meanwhile. The client's timeout applies to the start, and again to each chunk.

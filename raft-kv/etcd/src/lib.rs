@@ -59,17 +59,18 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use raft_kv_api::access::Caller;
-use raft_kv_api::{Advisor, Header, KeyRange, Query, ReadAvailability, Revision};
+use raft_kv_api::{Advisor, Header, KeyRange, Query, Revision};
 use raft_kv_client::raw::{NO_KEYS, read, read_from_first_endpoint, without_deadline};
 use raft_kv_client::{Client, ReadError};
 use raft_net_tcp::Security;
 use raft_node_protocol::budget::{Account, Permit, UNAUTHENTICATED_USER};
+use raft_node_protocol::{Availability, Exclusion};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use authentication::{ClientCache, UserContext};
 use error::{
-    CATCHING_UP, INVALID_TOKEN, REMOVED, STOPPING, STREAM_OVERLOADED, Status, TOO_MANY_REQUESTS,
+    CATCHING_UP, INVALID_TOKEN, STOPPING, STREAM_OVERLOADED, Status, TOO_MANY_REQUESTS,
     USER_NAME_EMPTY,
 };
 use memory_budgets::{
@@ -167,7 +168,7 @@ pub struct FrontEnd {
     progress_interval: Duration,
     started_at: Instant,
     advisor: Advisor,
-    readability: tokio::sync::watch::Receiver<ReadAvailability>,
+    availability: tokio::sync::watch::Receiver<Availability>,
     knows_leader: tokio::sync::watch::Receiver<bool>,
     draining: tokio::sync::watch::Sender<bool>,
 }
@@ -175,7 +176,7 @@ pub struct FrontEnd {
 /// The channels through which a [`FrontEnd`] observes the state of its node.
 pub struct NodeSignals {
     /// Whether the node serves stale reads and streams from its local state.
-    pub readability: tokio::sync::watch::Receiver<ReadAvailability>,
+    pub availability: tokio::sync::watch::Receiver<Availability>,
     /// Whether the node knows a leader.
     pub knows_leader: tokio::sync::watch::Receiver<bool>,
     /// Becomes true when a graceful stop begins. Each receiver delays the stop, for a limited time.
@@ -327,7 +328,7 @@ impl FrontEnd {
             progress_interval,
             started_at: Instant::now(),
             advisor: Advisor::default(),
-            readability: signals.readability,
+            availability: signals.availability,
             knows_leader: signals.knows_leader,
             draining: signals.draining,
         })
@@ -603,7 +604,7 @@ impl Call {
     /// A revision that the store has reached, as far as this node knows without waiting.
     async fn known_revision(&self) -> Revision {
         let sent_revision = self.front_end.highest_sent_revision.load(Ordering::Relaxed);
-        if self.read_availability() != ReadAvailability::Readable {
+        if self.availability() != Availability::Serving {
             return sent_revision;
         }
 
@@ -705,29 +706,30 @@ impl Call {
         self.front_end.large_read_permits.acquire().await.ok()
     }
 
-    /// Returns whether this node serves stale reads and streams from its local state.
-    fn read_availability(&self) -> ReadAvailability {
-        *self.front_end.readability.borrow()
+    /// Returns whether this node serves clients.
+    fn availability(&self) -> Availability {
+        *self.front_end.availability.borrow()
     }
 
     /// Waits until this node serves stale reads. etcd's clients expect no rejection after a start,
     /// because etcd accepts no connections until it is ready.
     async fn wait_until_readable(&self) -> Result<(), Status> {
-        let mut readability = self.front_end.readability.clone();
-        let decided = readability.wait_for(|now| *now != ReadAvailability::CatchingUp);
+        let mut availability = self.front_end.availability.clone();
+        let decided = availability.wait_for(|now| *now != Availability::CatchingUp);
         let decided = timeout_at(self.effective_deadline, decided).await;
         match decided.map_err(|_| CATCHING_UP)?.as_deref() {
-            Ok(ReadAvailability::Removed) => Err(REMOVED),
+            Ok(&Availability::Excluded(exclusion)) => Err(exclusion.into()),
             Ok(_) => Ok(()),
             Err(_) => Err(STOPPING),
         }
     }
 
-    /// Waits until this node knows that it was removed. False if the node has stopped instead.
-    async fn wait_until_removed(&self) -> bool {
-        let mut readability = self.front_end.readability.clone();
-        let removed = readability.wait_for(|now| *now == ReadAvailability::Removed);
-        removed.await.is_ok()
+    /// Waits until this node rejects all requests, and returns why. `None` if the node has stopped
+    /// instead.
+    async fn wait_until_excluded(&self) -> Option<Exclusion> {
+        let mut availability = self.front_end.availability.clone();
+        let excluded = availability.wait_for(|now| now.exclusion().is_some());
+        excluded.await.ok()?.exclusion()
     }
 
     /// Waits until this node has known no leader for [`NO_LEADER_TIMEOUT`]. Never returns if the

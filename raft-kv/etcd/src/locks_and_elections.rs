@@ -56,7 +56,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{
     ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
-    NO_SUCH_LEASE, REMOVED, SHARED_LOCK_KEY_DELETED, STOPPING, Status, TIMED_OUT, UNEXPECTED_REPLY,
+    NO_SUCH_LEASE, SHARED_LOCK_KEY_DELETED, STOPPING, Status, TIMED_OUT, UNEXPECTED_REPLY,
 };
 use crate::lease::grant_lease;
 use crate::proto::v3electionpb::{
@@ -338,7 +338,7 @@ async fn acquire(
         _ = draining.changed() => return Err(STOPPING),
         // Also watch for the shutdown itself, because a failing node stops without draining.
         _ = shutdown.changed() => return Err(STOPPING),
-        true = call.wait_until_removed() => return Err(REMOVED),
+        Some(exclusion) = call.wait_until_excluded() => return Err(exclusion.into()),
         () = call.wait_until_token_invalid() => return Err(INVALID_TOKEN),
     }
 

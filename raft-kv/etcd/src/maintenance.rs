@@ -8,12 +8,13 @@ use bytes::Bytes;
 use prost::Message;
 use raft_kv_api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
-    Query, ReadAvailability, RevisionError, SetAlarm,
+    Query, RevisionError, SetAlarm,
 };
 use raft_kv_client::raw::{
     NO_KEYS, admin, backup_from_first_endpoint, read_from_first_endpoint, status_with_header, write,
 };
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError, raw};
+use raft_node_protocol::Availability;
 use raft_node_protocol::etcdctl_padding::etcd_padding;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -21,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{
     BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE_IN_PROGRESS, NO_LEADER,
-    NO_MAJORITY_FOR_BACKUP, NOT_DEFRAGMENTED, NOT_LEADER, REMOVED, STOPPING, Status,
-    TRANSFER_TIMED_OUT, UNEXPECTED_REPLY,
+    NO_MAJORITY_FOR_BACKUP, NOT_DEFRAGMENTED, NOT_LEADER, STOPPING, Status, TRANSFER_TIMED_OUT,
+    UNEXPECTED_REPLY,
 };
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -73,23 +74,23 @@ pub(crate) async fn wait_for_status(
     }
 }
 
-/// Waits until this node serves stale reads, or is stuck behind the leader. Operators need the
-/// status of a stuck node most.
+/// Waits until this node has caught up, or cannot catch up by itself. Operators need the status of
+/// a stuck node most.
 pub(crate) async fn wait_until_readable_or_stuck(call: &Call) -> Result<(), Status> {
     let time_left = call
         .effective_deadline
         .saturating_duration_since(Instant::now());
     let mut pause = CATCH_UP_TIMEOUT.min(time_left / 2);
     loop {
-        if let Ok(readable) = timeout(pause, call.wait_until_readable()).await {
-            return readable;
+        if timeout(pause, call.wait_until_readable()).await.is_ok() {
+            return Ok(());
         }
 
         let (_, status) = local_status(&call.client).await?;
-        let is_follower = matches!(&status.leader, Some(leader) if leader.node != status.id);
-        // Stop waiting if this follower has no committed entry left to apply, or a full disk.
+        let is_behind_others = !status.is_leader() && !status.is_forming();
+        // Stop waiting if this node has no committed entry left to apply, or a full disk.
         // Otherwise it is still replaying its log, which finishes by itself.
-        if is_follower && (status.applied >= status.commit || status.has_full_disk()) {
+        if is_behind_others && (status.applied >= status.commit || status.has_full_disk()) {
             return Ok(());
         }
         pause = CATCH_UP_POLL_INTERVAL;
@@ -98,7 +99,7 @@ pub(crate) async fn wait_until_readable_or_stuck(call: &Call) -> Result<(), Stat
 
 pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     wait_until_readable_or_stuck(&call).await?;
-    let is_behind = call.read_availability() == ReadAvailability::CatchingUp;
+    let availability = call.availability();
     let (header, status) = local_status(&call.client).await?;
     let leader = status.leader.as_ref().map_or(0, |leader| leader.node);
 
@@ -106,8 +107,10 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
     if leader == 0 {
         errors.push(NO_LEADER.text.into_owned());
     }
-    if is_behind {
-        errors.push(CATCHING_UP.text.into_owned());
+    match availability {
+        Availability::Serving => {}
+        Availability::CatchingUp => errors.push(CATCHING_UP.text.into_owned()),
+        Availability::Excluded(exclusion) => errors.push(Status::from(exclusion).text.into_owned()),
     }
     for Alarm { member, kind } in status.alarms_in_force() {
         // List each alarm in etcd's exact format, because scripts search for that text.
@@ -388,7 +391,7 @@ pub(crate) async fn defragment(
     append_admin_entry(&call).await?;
     let is_done = tokio::select! {
         is_done = is_done => is_done.map_err(|_| STOPPING)?,
-        true = call.wait_until_removed() => return Err(REMOVED),
+        Some(exclusion) = call.wait_until_excluded() => return Err(exclusion.into()),
     };
 
     if !is_done {

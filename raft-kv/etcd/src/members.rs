@@ -7,8 +7,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::Call;
 use crate::error::{
-    Code, INVALID_PEER_URLS, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER, NOT_A_LEARNER,
-    NOT_ENOUGH_MEMBERS, PEER_URL_EXISTS, Status, TIMED_OUT, UNEXPECTED_REPLY, UNHEALTHY,
+    CATCHING_UP, Code, INVALID_PEER_URLS, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER,
+    NOT_A_LEARNER, NOT_ENOUGH_MEMBERS, PEER_URL_EXISTS, Status, TIMED_OUT, UNEXPECTED_REPLY,
+    UNHEALTHY,
 };
 use crate::maintenance::{local_status, wait_for_status, wait_until_readable_or_stuck};
 use crate::proto::etcdserverpb::{
@@ -36,6 +37,10 @@ pub(crate) async fn list_members(
         node_status.applied >= applied_min
     })
     .await?;
+    // A node that may be a copy names no members, and clients would adopt the empty list.
+    if status.members.is_empty() {
+        return Err(CATCHING_UP);
+    }
     Ok(member_list_response(&call, &header, &status.members))
 }
 

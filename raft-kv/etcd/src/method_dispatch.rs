@@ -2,10 +2,9 @@
 
 use std::future::ready;
 
-use raft_kv_api::ReadAvailability;
 use tokio::time::timeout_at;
 
-use crate::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
+use crate::error::{self, NO_CONNECTION, NO_LEADER, Status};
 use crate::request_body::RequestReader;
 use crate::streaming_calls::serve_stream;
 use crate::unary_calls::{serve_retryable_read, serve_unary, serve_without_retry};
@@ -37,11 +36,21 @@ pub(crate) fn retry_elsewhere_error(method: &str, reason: Status) -> Status {
     }
 }
 
+impl From<raft_node_protocol::Exclusion> for Status {
+    fn from(exclusion: raft_node_protocol::Exclusion) -> Self {
+        let mut status = error::REMOVED;
+        status.text = format!("etcdserver: {exclusion}; use another endpoint").into();
+        status
+    }
+}
+
 /// Calls the handler of a gRPC method, if this node can serve it.
 pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
-    // Send clients of a removed node to other nodes. In etcd, a removed member exits.
-    if call.read_availability() == ReadAvailability::Removed {
-        return Box::pin(ready(Err(retry_elsewhere_error(method, REMOVED))));
+    // Send the clients of an excluded node to other nodes, and let its status say why.
+    if let Some(exclusion) = call.availability().exclusion()
+        && method != "etcdserverpb.Maintenance/Status"
+    {
+        return Box::pin(ready(Err(retry_elsewhere_error(method, exclusion.into()))));
     }
     if !call.requires_leader || *call.front_end.knows_leader.borrow() {
         return dispatch_service(call, method, requests);

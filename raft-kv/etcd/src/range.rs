@@ -9,11 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use raft_kv_api::{
-    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, ReadAvailability, RequestError,
-    RevisionError, SortBy, VALUE_BYTES_MAX,
+    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, RequestError, RevisionError,
+    SortBy, VALUE_BYTES_MAX,
 };
 use raft_kv_client::raw::{Readable, read, read_from_first_endpoint};
 use raft_kv_client::{Client, ReadError};
+use raft_node_protocol::Availability;
 use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::time::Instant;
 
@@ -90,7 +91,7 @@ impl ReadMode {
     ) -> Result<(Header, R::Reply), ReadError> {
         // Until this node has caught up, read linearizably: another follower may be behind what
         // this node had served before its restart.
-        if call.read_availability() != ReadAvailability::Readable {
+        if call.availability() != Availability::Serving {
             tokio::select! {
                 result = read(&call.client, query.clone(), false) => return result,
                 Ok(()) = call.wait_until_readable() => {}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::error::{INVALID_TOKEN, NO_LEADER, REMOVED, STOPPING, Status};
+use crate::error::{INVALID_TOKEN, NO_LEADER, STOPPING, Status};
 use crate::memory_budgets::MessageMemory;
 use crate::request_body::RequestReader;
 use crate::response_body::{
@@ -111,7 +111,7 @@ where
             // The client has disconnected or canceled the call.
             () = replies.closed() => return,
             _ = shutdown.changed() => Err(STOPPING),
-            true = call.wait_until_removed() => Err(REMOVED),
+            Some(exclusion) = call.wait_until_excluded() => Err(exclusion.into()),
             () = call.wait_until_leader_lost() => Err(NO_LEADER),
             () = call.wait_until_token_invalid() => Err(INVALID_TOKEN),
         };

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use raft_node::testing::Cluster;
-use raft_node::{NodeId, ProblemKind, Replicated, State};
+use raft_node::{ClusterView, NodeError, NodeId, ProblemKind, Replicated, State};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::helpers::{
@@ -76,6 +76,50 @@ async fn a_leader_with_a_diverged_output_is_reported_and_steps_down() {
 
     let compared = full_divergence_check(nodes[0].control()).await;
     assert!(compared.has_equal_states() && !compared.is_equal());
+
+    // The outvoted node rejects reads, and its commands get the majority's output.
+    let read = odd.timeout(Duration::from_millis(100)).read(|_| ()).await;
+    assert!(read.is_err());
+    assert!(!odd.apply(Command::Ask).await.unwrap());
+}
+
+/// A counter whose outputs depend on the node.
+#[derive(Default, Serialize, Deserialize)]
+struct Tickets<const NODE: u8>;
+
+impl<const NODE: u8> State for Tickets<NODE> {
+    type Command = ();
+    type Output = u8;
+
+    fn apply(&mut self, (): ()) -> u8 {
+        NODE
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn different_outputs_without_a_majority_stop_commands_until_they_are_accepted() {
+    let mut cluster = cluster();
+    let nodes = cluster
+        .start_all(Replicated::<Tickets<1>>::start)
+        .await
+        .unwrap();
+    let _second = cluster
+        .restart(2, Replicated::<Tickets<2>>::start)
+        .await
+        .unwrap();
+    let _third = cluster
+        .restart(3, Replicated::<Tickets<3>>::start)
+        .await
+        .unwrap();
+
+    let error = wait_for_some(async || nodes[0].apply(()).await.err()).await;
+    assert!(matches!(error, NodeError::Rejected(_)), "{error}");
+    assert!(error.to_string().contains("no majority agrees"), "{error}");
+    nodes[0].read(|_| ()).await.unwrap();
+
+    nodes[0].control().accept_divergence().await.unwrap();
+    nodes[0].apply(()).await.unwrap();
 }
 
 #[tokio::test]
@@ -95,6 +139,17 @@ async fn a_diverged_list_order_is_reported_until_the_member_is_corrected() {
     odd.apply(Command::Push(2)).await.unwrap();
     let divergence = with_timeout(nodes[0].control().diverged()).await.unwrap();
     assert!(!divergence.has_different_outputs);
+
+    // A difference in the state alone only raises the alarm.
+    let is_outvoted = |view: &ClusterView| {
+        view.divergence
+            .as_ref()
+            .is_some_and(|divergence| divergence.is_outvoted)
+    };
+    with_timeout(odd.watch_cluster().wait_for(is_outvoted))
+        .await
+        .unwrap();
+    odd.read(|_| ()).await.unwrap();
 
     let _corrected = cluster
         .restart(3, Replicated::<Queue<false>>::start)

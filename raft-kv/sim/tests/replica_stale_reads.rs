@@ -1,7 +1,5 @@
 //! When a node serves stale reads: after a start, as a new member, and after its removal.
 
-use std::time::Duration;
-
 use raft_core::{ChangeStep, MemberId, MemberRole, MembershipChange};
 use raft_node_replica::Freshness;
 
@@ -85,17 +83,24 @@ fn stale_reads_after_a_cluster_restart_see_all_committed_commands() {
     }
 }
 
+/// No later write has recorded on its disk that the last command is committed.
 #[test]
-fn leaderless_node_serves_stale_reads_after_log_replay() {
+fn node_that_restarts_without_a_leader_serves_no_stale_read() {
     let (mut world, _, follower) = cluster_with_commands();
     (1..=3).for_each(|node| world.crash(node));
 
-    // The replay takes longer than the node waits for a leader.
-    world.apply_time_per_entry = Duration::from_millis(3);
     world.start(follower);
-    world.suspend(follower, Duration::from_secs(1));
-    // No later write has recorded that the last command is committed.
-    assert_eq!(stale_read_results(&mut world, follower), [COMMANDS - 1]);
+    assert_eq!(stale_read_results(&mut world, follower), [0; 0]);
+}
+
+#[test]
+fn node_that_has_caught_up_serves_stale_reads_after_quorum_loss() {
+    let (mut world, _, follower) = cluster_with_commands();
+    for node in (1..=3).filter(|node| *node != follower) {
+        world.crash(node);
+    }
+
+    assert_eq!(stale_read_results(&mut world, follower), [COMMANDS]);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use raft_core::Index;
-use raft_kv_api::{Advisor, ReadAvailability};
+use raft_kv_api::Advisor;
 use raft_kv_client::{Client, Options, raw};
 use raft_kv_etcd::{
     AuthCallbacks, BatchExecutor, Body, ClientConnection, ConnectionGroups, ConnectionSlot,
@@ -29,6 +29,7 @@ use raft_node_http::{
     BoxFuture, Connection, GRACEFUL_CLOSE_TIMEOUT, Handler, HttpResponse, REQUEST_HEAD_BYTES_MAX,
     RespondFn, Site, UNKNOWN_HOST_MESSAGE, is_health_check_path, text_response,
 };
+use raft_node_protocol::Availability;
 use raft_node_runtime::ClusterView;
 use raft_node_runtime::monitoring::MonitorRequest;
 use raft_node_runtime::{HandshakePolicy, HttpPort, NodeSecurity};
@@ -69,7 +70,7 @@ pub(crate) struct EtcdHandler {
     handshake: Arc<HandshakePolicy>,
     new_client: Arc<ClientFactory>,
     password_salt: Arc<PasswordSaltLookup>,
-    readability: watch::Receiver<ReadAvailability>,
+    availability: watch::Receiver<Availability>,
     cluster_view: watch::Receiver<ClusterView>,
     draining: watch::Sender<bool>,
     budgets: EtcdBudgets,
@@ -103,7 +104,7 @@ impl EtcdHandler {
             handshake: port.handshake.clone(),
             new_client: Arc::new(connect),
             password_salt: Arc::new(password_salt),
-            readability: port.clients.readability.clone(),
+            availability: port.clients.availability.clone(),
             cluster_view: port.clients.view.clone(),
             draining: port.draining.clone(),
             budgets: EtcdBudgets::new(&port.clients.budgets),
@@ -123,7 +124,7 @@ impl EtcdHandler {
 
             let groups = self.connection_groups.clone();
             let signals = NodeSignals {
-                readability: self.readability.clone(),
+                availability: self.availability.clone(),
                 knows_leader: watch_knows_leader(self.cluster_view.clone()),
                 draining: self.draining.clone(),
             };

@@ -93,7 +93,7 @@ impl TestServer {
             handshake: handshake.clone(),
             new_client: Arc::new(|endpoints, options| Client::connect(endpoints, options).ok()),
             password_salt: Arc::new(|_| None),
-            readability: watch::channel(ReadAvailability::Readable).1,
+            availability: watch::channel(Availability::Serving).1,
             cluster_view: watch::channel(ClusterView::default()).1,
             draining: watch::Sender::new(false),
             budgets: EtcdBudgets::new(&raft_node_protocol::budget::Budgets::default()),

@@ -34,7 +34,6 @@ fn assert_unavailable(etcd: &Etcd) {
         ("kv/range", json!({ "key": b64("k"), "serializable": true })),
         ("kv/range", key.clone()),
         ("kv/put", key),
-        ("maintenance/status", json!({})),
         ("maintenance/hashkv", json!({})),
         ("cluster/member/list", json!({})),
         ("lease/leases", json!({})),
@@ -42,6 +41,12 @@ fn assert_unavailable(etcd: &Etcd) {
         let (status, error) = etcd.post(path, &request.to_string());
         assert_eq!((status, &error["code"]), (503, &json!(14)), "{path}");
     }
+
+    let status = etcd.post_ok("maintenance/status", json!({}));
+    assert!(
+        status["errors"].to_string().contains("was removed"),
+        "{status}"
+    );
 
     for (path, expected) in [
         ("health", 503),

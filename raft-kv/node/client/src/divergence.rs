@@ -132,6 +132,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         result
     }
 
+    /// Lets the cluster accept writes again although its members differ and no majority agrees.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub async fn accept_divergence(&self) -> Result<(), AdminError<P::Error>> {
+        self.admin(Admin::AcceptDivergence).await.map(|_| ())
+    }
+
     async fn overview_before(&self, deadline: Instant) -> Overview<P::Error> {
         // Use half of the remaining time, but at least `RESPONSE_TIMEOUT`, so that a slow member
         // leaves time to compare the others.

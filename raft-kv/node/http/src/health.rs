@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
-use raft_node_protocol::{AlarmKind, NodeStatus, ProblemKind, ReadAvailability};
+use raft_node_protocol::{AlarmKind, Availability, NodeStatus, ProblemKind};
 use raft_node_replica::Freshness;
 use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendMonitorRequest};
 use serde_json::json;
@@ -311,7 +311,7 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
     }
 
     // Skip the read while the node catches up, because a restart by the probe would not help.
-    if is_serializable && state.readability == ReadAvailability::CatchingUp {
+    if is_serializable && state.availability == Availability::CatchingUp {
         return check_liveness(&site.liveness);
     }
 
@@ -398,7 +398,7 @@ mod tests {
             is_applying: false,
             is_apply_blocked: false,
             is_outvoted: false,
-            readability: ReadAvailability::Readable,
+            availability: Availability::Serving,
             voter_yet_to_connect: None,
             is_stopping: false,
         }

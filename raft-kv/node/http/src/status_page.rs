@@ -392,7 +392,7 @@ mod tests {
 
     use raft_node_client::EndpointState;
     use raft_node_protocol::{
-        LeaderHint, MemberStatus, NodeRole, ProblemKind, ReadAvailability, StoreCounts,
+        Availability, LeaderHint, MemberStatus, NodeRole, ProblemKind, StoreCounts,
     };
     use raft_node_runtime::monitoring::NodeState;
 
@@ -493,7 +493,7 @@ mod tests {
                 is_applying: false,
                 is_apply_blocked: false,
                 is_outvoted: false,
-                readability: ReadAvailability::Readable,
+                availability: Availability::Serving,
                 voter_yet_to_connect: None,
                 is_stopping: false,
             },

@@ -90,6 +90,9 @@ pub enum Admin {
         /// The member's new priority; 0 is the default and the lowest.
         priority: u8,
     },
+    /// Let the cluster accept writes although its members differ and no majority agrees. Like
+    /// [`HashState`](Self::HashState), it also makes every member hash its state.
+    AcceptDivergence,
 }
 
 /// The result of an operator's request.

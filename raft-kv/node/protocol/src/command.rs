@@ -63,6 +63,16 @@ impl<O: LogOperation> Command<O> {
         }
     }
 
+    /// Creates the command with which an operator accepts a replica divergence. To the state machine
+    /// it is a [`hash_state`](Self::hash_state), so it needs no new version.
+    #[must_use]
+    pub fn accept_divergence() -> Self {
+        Self {
+            first_outstanding: 1,
+            ..Self::hash_state()
+        }
+    }
+
     /// Creates a command that an application proposes directly on the leader. It needs no session,
     /// because the leader appends it only once.
     #[must_use]

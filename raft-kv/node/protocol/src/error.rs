@@ -66,8 +66,8 @@ pub enum RequestError<E = Never> {
     /// applied, and an immediate retry does not help.
     #[error(transparent)]
     App(E),
-    /// An operator's request conflicts with the state of a node or with the membership. Not
-    /// applied, and a retry does not help.
+    /// The request conflicts with the state of a node or of the cluster. Not applied, and a retry
+    /// does not help until an operator has acted.
     #[error("{0}")]
     Conflict(Box<Problem>),
 }

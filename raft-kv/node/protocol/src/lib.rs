@@ -17,6 +17,7 @@
 pub mod access;
 mod admin;
 mod alarm;
+mod availability;
 pub mod budget;
 mod command;
 pub mod connection_limit;
@@ -38,6 +39,8 @@ pub mod wire_format;
 
 pub use admin::{Admin, AdminReply, PAUSE_MS_MAX};
 pub use alarm::{Alarm, AlarmKind};
+pub use availability::Availability as ReadAvailability;
+pub use availability::{Availability, Exclusion};
 pub use command::{
     Command, IMPOSSIBLE_SESSION, SessionId, SessionReply, validate_sequence_numbers,
 };
@@ -52,6 +55,6 @@ pub use scrub::{CorruptFile, FileKind, ScrubReport};
 pub use state_kind::StateKind;
 pub use status::{
     AccessMode, Activity, MemberAddresses, MemberStatus, NodeRole, NodeStatus, QuotaUse,
-    ReadAvailability, StoreCounts, days_until, expires_in, state_percent,
+    StoreCounts, days_until, expires_in, state_percent,
 };
 pub use text_format::{bytes_text, counted, escape, escape_json, host_of, shell_quote, unescape};

@@ -14,7 +14,7 @@ pub enum Freshness {
     /// redirects the client to the leader.
     Linearizable,
     /// The reply may come from an older state of this node, if the node [serves stale
-    /// reads](crate::ReadAvailability).
+    /// reads](crate::Availability).
     Stale,
     /// Like `LinearizableHere`, but a lagging follower rejects the read quickly. After any error
     /// from a follower, the client should ask the leader.

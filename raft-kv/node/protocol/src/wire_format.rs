@@ -120,7 +120,7 @@
 //! (up to 63 bytes), and an `Option` of an operation. The principal names the user. It is empty for
 //! clients without TLS, and for what a leader proposes by itself. A command without an operation
 //! ends its session. With session 0, it opens one, or lets every node hash its state if the
-//! sequence is not 0. An operation with session 0 comes from the leader: with sequence 0 from the
+//! sequence is not 0. With first outstanding 1, an operator also accepts a divergence there. An operation with session 0 comes from the leader: with sequence 0 from the
 //! node itself, and with 2 from the application that runs it.
 //!
 //! The three bytes *n*, 1, 0 are the command that upgrades the toolkit version to *n*, which is at
@@ -145,7 +145,7 @@
 //! |---|---|---|
 //! | 0 | confirm that the node serves reads | stale `bool`: without asking a quorum; least applied index `u64` |
 //! | 1 | status | |
-//! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the scrub of this node's files: start one `bool`; 9 set priority: id, priority `u8` |
+//! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the scrub of this node's files: start one `bool`; 9 set priority: id, priority `u8`; 10 accept a divergence |
 //! | 3 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; whether a node that does not lead makes a new one `bool` |
 //!
 //! # Response

@@ -10,7 +10,7 @@ use raft_core::{
 use raft_node_machine::ApplyError;
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_protocol::release::FormatVersions;
-use raft_node_protocol::{MemberAddresses, Problem};
+use raft_node_protocol::{Exclusion, MemberAddresses, Problem};
 
 use crate::bootstrap::{BootstrapError, NodeAddresses};
 use crate::fetch::Block;
@@ -325,7 +325,7 @@ pub enum NotApplied {
     /// The request cannot be served now, but a retry may succeed soon.
     #[error("{0}")]
     NotNow(Box<Problem>),
-    /// An operator's request does not fit the state of a node or of the membership.
+    /// The request does not fit the state of a node or of the cluster, until an operator acts.
     #[error("{0}")]
     Conflict(Box<Problem>),
     /// The leader could not confirm its leadership, or the index was not applied in time.
@@ -334,6 +334,13 @@ pub enum NotApplied {
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
+}
+
+impl From<Exclusion> for NotApplied {
+    /// A retry can succeed, because the client sends it to another node.
+    fn from(exclusion: Exclusion) -> Self {
+        Self::NotNow(Box::new(exclusion.into()))
+    }
 }
 
 /// Why a write has failed: it was rejected, or its outcome is unknown.

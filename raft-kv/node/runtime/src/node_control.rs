@@ -321,8 +321,10 @@ impl<P: Protocol> NodeControl<P> {
     }
 
     /// Waits until this node detects replica divergence: its outputs or its state differ from
-    /// another member's. The node keeps running. Returns `None` if the node stops without having
-    /// detected divergence.
+    /// another member's. Returns `None` if the node stops without having detected divergence.
+    ///
+    /// The node keeps running. If its outputs differ from a majority's, it rejects reads. If outputs
+    /// differ and no majority agrees, the cluster rejects commands.
     pub async fn diverged(&self) -> Option<Divergence> {
         let mut views = self.watch_cluster();
         let view = views
@@ -341,6 +343,16 @@ impl<P: Protocol> NodeControl<P> {
         self.run_query(self.client().compare_states())
             .await
             .map(convert_report_ids)
+    }
+
+    /// Lets the cluster accept commands again although outputs differ and no majority agrees. This
+    /// covers the divergence that the members know now, and repairs nothing.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn accept_divergence(&self) -> Result<(), NodeError<P::Error>> {
+        self.run_admin_request(self.client().accept_divergence())
+            .await
     }
 
     /// Runs a read-only request, and cancels it if the node stops.

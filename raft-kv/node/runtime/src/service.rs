@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use raft_node_disk::BackendFiles;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{
-    Command, Header, NodeStatus, Protocol, ReadAvailability, Request, RequestError,
+    Availability, Command, Header, NodeStatus, Protocol, Request, RequestError,
 };
 use raft_node_replica::{NodeView, NotApplied, Replica, SessionBackend};
 use tokio::time::Instant;
@@ -173,9 +173,9 @@ impl<'a, S: Service> Context<'a, S> {
         self.replica.local_read_rejection()
     }
 
-    /// Whether the node shuts down, or was removed from the cluster.
-    pub fn is_leaving(&self) -> bool {
-        self.replica.is_shutting_down() || self.replica.readability() == ReadAvailability::Removed
+    /// Whether the node must end its streams, because it shuts down or no longer serves its state.
+    pub fn must_end_streams(&self) -> bool {
+        self.replica.is_shutting_down() || self.replica.availability() != Availability::Serving
     }
 
     /// Returns a response header for the node's current state.

@@ -1,16 +1,22 @@
-//! Checks that members report replica divergence, and raise no false alarm (I30, L12).
+//! Checks that members report replica divergence, and raise no false alarm (I30, L12). Also checks
+//! what they serve meanwhile.
 //!
 //! A node that really diverged would break most other invariants. So the simulator falsifies the
-//! hashes that one node sends and receives, which looks the same to all members.
+//! hashes that one node sends and receives, which looks the same to all members. In some runs it
+//! falsifies those of all nodes, so that no majority agrees.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raft_core::{Index, MemberId};
-use raft_node_replica::Divergence;
+use raft_kv_api::{Operation, Put};
+use raft_node_protocol::{Availability, Command, Exclusion, wire};
 use raft_node_replica::wire::HashReport;
+use raft_node_replica::{Backend, Divergence, NotApplied, WriteFailure};
+use tokio::sync::oneshot;
 
 use super::Faults;
-use crate::app::App;
+use crate::app::{App, LocalRequest};
 use crate::coverage::Mark;
 use crate::invariants::check_invariant;
 use crate::world::{Checked, World};
@@ -36,18 +42,40 @@ struct Falsified {
     entry: u64,
     /// Whether only the output of that entry differs. Otherwise, all states from there on do.
     is_output: bool,
+    /// Whether all other members differ from each other too.
+    is_without_majority: bool,
+}
+
+impl Falsified {
+    /// The number that is added to the hashes of `member`.
+    fn offset(self, member: MemberId) -> u64 {
+        if self.is_without_majority {
+            member.node.0
+        } else {
+            u64::from(member == self.member)
+        }
+    }
+
+    /// Whether the difference proves that a node is wrong, so that the nodes must act on it.
+    fn is_proven<A: App>(self) -> bool {
+        self.is_output || A::Backend::HAS_EXACT_STATE_HASH
+    }
 }
 
 impl DivergenceChecks {
+    /// Whether the simulator has made members seem to diverge.
+    pub(crate) fn may_diverge(&self) -> bool {
+        self.may_diverge
+    }
+
     /// Records a hash report before its delivery, and falsifies it if it is from or to the chosen
     /// member.
     pub(crate) fn on_report(&mut self, from: MemberId, to: MemberId, report: &mut HashReport) {
         self.reports.insert((from, to));
-        let (falsified, offset) = match self.falsified {
-            Some(falsified) if falsified.member == from => (falsified, 1),
-            Some(falsified) if falsified.member == to => (falsified, -1),
-            _ => return,
+        let Some(falsified) = self.falsified else {
+            return;
         };
+        let offset = falsified.offset(from).wrapping_sub(falsified.offset(to));
 
         let hashes = if falsified.is_output {
             &mut report.output_sums
@@ -55,7 +83,7 @@ impl DivergenceChecks {
             &mut report.state_hashes
         };
         for (_, hash) in hashes.iter_mut().filter(|(at, _)| *at >= falsified.entry) {
-            *hash = hash.wrapping_add_signed(offset);
+            *hash = hash.wrapping_add(offset);
         }
     }
 }
@@ -103,6 +131,7 @@ impl<A: App> World<A> {
                 .expect("a voter is a member"),
             entry: self.checks.committed() + 1,
             is_output: self.rngs.nodes.bool(),
+            is_without_majority: self.rngs.nodes.u8(0..3) == 0,
         };
         self.record_fault(format!("{falsified:?}"));
         self.divergence_checks.falsified = Some(falsified);
@@ -118,10 +147,19 @@ impl<A: App> World<A> {
 
         let have_all_applied = self.checks.committed() >= falsified.entry
             && self.marks.count(Mark::SnapshotInstalled) == installed;
-        if have_all_applied {
-            self.check_divergence_reported(falsified, diverged_host, &voters)?;
+        if falsified.is_without_majority {
+            if have_all_applied {
+                self.check_writes_without_majority(falsified)?;
+            }
+            let running = (0..self.hosts.len()).filter(|&host| self.hosts[host].process.is_some());
+            self.end_divergence(&running.collect::<Vec<_>>())?;
+        } else {
+            if have_all_applied {
+                self.check_divergence_reported(falsified, diverged_host, &voters)?;
+                self.check_outvoted_member(falsified, diverged_host, &voters)?;
+            }
+            self.end_divergence(&[diverged_host])?;
         }
-        self.end_divergence(diverged_host)?;
         self.check_idle_members_send_no_hashes(&voters)
     }
 
@@ -152,17 +190,116 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Restarts the diverged node with true hashes, and waits until no node reports a divergence.
-    fn end_divergence(&mut self, diverged_host: usize) -> Checked {
-        self.kill_process(diverged_host, "killed");
-        // Its last reports are still on their way.
+    /// Checks that only the outvoted member refuses to serve, and that clients do without it.
+    fn check_outvoted_member(
+        &mut self,
+        falsified: Falsified,
+        diverged_host: usize,
+        voters: &[usize],
+    ) -> Checked {
+        let is_proven = falsified.is_proven::<A>();
+        for &host in voters {
+            let expected = if host == diverged_host && is_proven {
+                Availability::Excluded(Exclusion::Outvoted)
+            } else {
+                Availability::Serving
+            };
+            let process = self.hosts[host].process.as_ref();
+            let actual = process.map(|process| process.replica.availability());
+            check_invariant(
+                actual == Some(expected),
+                "L12 only an outvoted member refuses",
+                || format!("node {} is {actual:?} for {falsified:?}", host + 1),
+            )?;
+        }
+        self.hosts[diverged_host].serving.is_outvoted = is_proven;
+
+        // A restart does not cure a state. It would end a difference in one output.
+        if !falsified.is_output {
+            self.kill_process(diverged_host, "killed");
+            self.start(diverged_host)?;
+        }
+
+        self.resume_clients();
+        let goal = self.app.acknowledged_count() + 10;
+        self.wait_for_acknowledged(Duration::from_secs(120), goal)?;
+        self.stop_clients()?;
+
+        // From here on, a snapshot or a restart may replace what the simulator has falsified.
+        self.hosts[diverged_host].serving.is_outvoted = false;
+        Ok(())
+    }
+
+    /// Checks that the leader rejects writes while all members differ, until an operator accepts
+    /// that.
+    fn check_writes_without_majority(&mut self, falsified: Falsified) -> Checked {
+        const NAME: &str = "L12 writes need a majority that agrees";
+        let Some((leader, _)) = self.running_voters() else {
+            return Ok(());
+        };
+
+        if falsified.is_proven::<A>() {
+            let put = Operation::Put(Put::new("diverged", ""), Vec::new());
+            let failure = self.write_at(leader, &Command::without_session(put))?;
+            let is_rejected = matches!(
+                failure,
+                Some(WriteFailure::NotApplied(NotApplied::Conflict(_)))
+            );
+            check_invariant(is_rejected, NAME, || {
+                format!("a write ends with {failure:?}")
+            })?;
+
+            let failure = self.write_at(leader, &Command::accept_divergence())?;
+            check_invariant(failure.is_none(), NAME, || {
+                format!("the acceptance ends with {failure:?}")
+            })?;
+        }
+
+        let process = self.hosts[leader].process.as_ref();
+        let verdict = process.and_then(|process| process.replica.verdict());
+        check_invariant(verdict.is_none(), NAME, || {
+            format!("the leader has the verdict {verdict:?} for {falsified:?}")
+        })
+    }
+
+    /// Sends a command to a node, and returns its failure, if any.
+    fn write_at(
+        &mut self,
+        host: usize,
+        command: &Command<Operation>,
+    ) -> Checked<Option<WriteFailure>> {
+        let (sender, mut result) = oneshot::channel();
+        let waiter = A::test_write_waiter(sender).expect("commands have sessions");
+        self.submit_local_request(
+            host,
+            LocalRequest::Write(wire::encode_command(command), waiter),
+        );
+
+        self.run_election_timeouts(DIVERGENCE_CHECK_TIMEOUTS)?;
+        Ok(result
+            .try_recv()
+            .unwrap_or(Err(WriteFailure::Unknown))
+            .err())
+    }
+
+    /// Restarts the diverged nodes with true hashes, and waits until no node reports a divergence.
+    fn end_divergence(&mut self, diverged_hosts: &[usize]) -> Checked {
+        for &host in diverged_hosts {
+            self.kill_process(host, "killed");
+        }
+        // Their last reports are still on their way.
         self.run_election_timeouts(1)?;
         self.divergence_checks.falsified = None;
-        self.start(diverged_host)?;
+        for &host in diverged_hosts {
+            self.start(host)?;
+        }
 
         let timeout = self.setup.tuning.election_timeout * 10 * DIVERGENCE_CHECK_TIMEOUTS;
         self.wait_for(timeout, "L12 a difference ends with its cause", |world| {
-            (0..world.hosts.len()).all(|host| world.divergence(host).is_none())
+            let mut processes = world.hosts.iter().flat_map(|host| &host.process);
+            processes.all(|process| {
+                process.replica.divergence().is_none() && process.replica.verdict().is_none()
+            })
         })?;
         self.run_election_timeouts(3 * DIVERGENCE_CHECK_TIMEOUTS)?;
         self.divergence_checks.may_diverge = false;

@@ -31,6 +31,7 @@ use crate::node::backend::{OpenFiles, SimBackend};
 use crate::node::database::is_injected_error;
 use crate::node::disk::lost_power;
 use crate::node::process::Process;
+use crate::node::serving::ServingRecord;
 use crate::random::random_duration;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
@@ -98,6 +99,7 @@ pub(crate) struct Host<A: App> {
     pub(crate) cpu_wait: Duration,
     /// The disk hangs until this time.
     pub(crate) stalled_until: Time,
+    pub(crate) serving: ServingRecord,
 }
 
 impl<A: App> Host<A> {
@@ -123,6 +125,7 @@ impl<A: App> Host<A> {
             disk_slowdown: 1,
             cpu_wait: Duration::ZERO,
             stalled_until: Time::ZERO,
+            serving: ServingRecord::default(),
         }
     }
 }
@@ -276,6 +279,8 @@ impl<A: App> World<A> {
         self.check_log_after_corruption(host, member, &held)?;
         self.checks.on_start(host, member, boot, &held)?;
 
+        self.begin_serving_record(host, member);
+
         let before = self.hosts[host].data_state;
         self.update_claim_state(host);
         self.rollbacks
@@ -310,13 +315,16 @@ impl<A: App> World<A> {
         }
 
         self.schedule_scrub_after_start(host, before, &backend_files);
-        let replica = Replica::start(config, start, backend).map_err(|error| {
+        let mut replica = Replica::start(config, start, backend).map_err(|error| {
             crate::invariants::Violation {
                 invariant: "a node starts after a crash",
                 what: format!("node {} does not start: {error}", host + 1),
             }
         })?;
 
+        if let Some(verdict) = self.hosts[host].serving.verdict {
+            replica.remember_verdict(verdict);
+        }
         if let Some(status) = replica.status() {
             self.checks.on_started(host, &status)?;
         }

@@ -11,5 +11,6 @@ mod notices;
 pub(crate) mod process;
 pub(crate) mod recording_machine;
 pub(crate) mod requests;
+pub(crate) mod serving;
 mod shutdown;
 pub(crate) mod snapshots;

@@ -356,6 +356,7 @@ impl<A: App> World<A> {
         self.check_history_kept(host)?;
         self.check_database(host)?;
         self.check_no_divergence(host)?;
+        self.check_availability(host)?;
         self.check_leader_applies(host)?;
 
         self.with_app_and_replica(host, A::after_round)?;
@@ -519,6 +520,7 @@ impl<A: App> World<A> {
                 });
             }
             Action::ReadReady(waiter) => {
+                self.check_may_serve(host)?;
                 self.count_response(host);
                 return self.with_app_and_replica(host, |app, replica, sim| {
                     app.on_read_result(replica, waiter, Ok(()), sim);

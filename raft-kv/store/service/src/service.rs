@@ -226,7 +226,7 @@ where
         if let Some(reason) = context.stale_read_rejection() {
             return responder.send(header, Err(not_applied_error(reason)));
         }
-        if context.is_leaving() {
+        if context.must_end_streams() {
             return responder.send(header, Ok(WATCH_ENDED));
         }
 
@@ -254,7 +254,7 @@ where
         // watches, and clients resume them on other nodes.
         let may_have_stale_permissions = rules.is_auth_enabled() && !view.has_live_leader;
         let header = header(&view, store);
-        if may_have_stale_permissions || context.is_leaving() {
+        if may_have_stale_permissions || context.must_end_streams() {
             self.watch_streams.end_all_watches(header);
         }
         let has_more_changes = self

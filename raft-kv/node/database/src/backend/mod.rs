@@ -527,6 +527,8 @@ impl Backend for DatabaseBackend {
     /// The backend lists no files, because only the storage engine knows them.
     type FileList = ();
 
+    const HAS_EXACT_STATE_HASH: bool = false;
+
     fn release(&self) -> Release {
         self.host.release.clone()
     }

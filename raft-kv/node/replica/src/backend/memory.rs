@@ -35,6 +35,8 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     type Object = Infallible;
     type FileList = ();
 
+    const HAS_EXACT_STATE_HASH: bool = false;
+
     fn release(&self) -> Release {
         self.machine.release()
     }

@@ -85,6 +85,10 @@ pub trait Backend: Send + Sized + 'static {
     /// The list of the backend's own files that a scrub expects to find.
     type FileList: Send + 'static;
 
+    /// Whether different hashes prove that two states differ. That does not hold for an
+    /// application's state, whose serialization may depend on more than its content.
+    const HAS_EXACT_STATE_HASH: bool;
+
     // Methods that report the backend's status.
 
     /// The release of this binary, with the versions that it supports. The result never changes.

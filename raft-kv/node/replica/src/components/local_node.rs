@@ -6,6 +6,7 @@ use raft_core::{
 };
 use raft_node_machine::wire::SnapshotHead;
 
+use super::divergence_check::Verdict;
 use super::divergence_check::hashes::LocalHashes;
 use crate::ReplicaConfig;
 use crate::bootstrap::Bootstrap;
@@ -72,6 +73,8 @@ pub(crate) struct LocalNode {
     pub(crate) is_backend_unusable: bool,
     /// Whether the divergence check has found that a majority disagrees with this node's results.
     pub(crate) is_outvoted: bool,
+    /// What the divergence check forbids this node to do.
+    pub(crate) verdict: Option<Verdict>,
     /// Whether the backend is taking a snapshot, and has not reported the result yet.
     pub(crate) is_taking_snapshot: bool,
     /// Whether the disk has no space for the log.
@@ -102,6 +105,7 @@ impl LocalNode {
             is_client_port_unusable: false,
             is_backend_unusable: false,
             is_outvoted: false,
+            verdict: None,
             is_taking_snapshot: false,
             is_log_full: false,
             snapshot_disk_full_count: 0,

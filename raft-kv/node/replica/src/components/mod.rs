@@ -6,6 +6,7 @@
 
 pub(crate) mod apply_lag;
 pub(crate) mod apply_queue;
+pub(crate) mod availability;
 pub(crate) mod backpressure;
 pub(crate) mod commit_broadcast;
 pub(crate) mod corruption_repair;
@@ -25,7 +26,6 @@ pub(crate) mod reads;
 pub(crate) mod shutdown;
 pub(crate) mod snapshot_transfer;
 pub(crate) mod snapshots;
-pub(crate) mod stale_reads;
 pub(crate) mod standby;
 pub(crate) mod state_machine_clock;
 #[cfg(test)]

@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::{Index, ReadError, ReadId, RoleName};
-use raft_node_protocol::Freshness;
+use raft_node_protocol::{Exclusion, Freshness};
 
 use super::peer_addresses::PeerAddresses;
 use super::{LocalNode, Outbox};
-use crate::{Action, NotApplied};
+use crate::{Action, NotApplied, Verdict};
 
 /// For how many heartbeat intervals a read waits on a follower, if it can go to the leader instead.
 /// A follower read needs up to three round trips, and an interval is longer than a round trip.
@@ -159,6 +159,11 @@ impl<R> PendingReads<R> {
         local: &LocalNode,
         out: &mut impl Outbox<ReadWaiter = R>,
     ) {
+        // The node may have been outvoted while the reads waited.
+        if local.verdict == Some(Verdict::Outvoted) {
+            return fail_reads(requests, &Exclusion::Outvoted.into(), out);
+        }
+
         for request in requests {
             if request.min_applied <= local.applied {
                 out.push(Action::ReadReady(request.waiter));

@@ -10,7 +10,7 @@ use raft_node_protocol::release::FormatVersions;
 use super::Replica;
 use crate::components::apply_queue::ApplyTask;
 use crate::components::membership_announcer::publish_committed_membership;
-use crate::{Action, Applied, Backend, DiskEvent, Exit};
+use crate::{Action, Applied, Backend, DiskEvent, Exit, Verdict};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Replays the log if another build has applied it before. Call this before the node connects
@@ -118,17 +118,18 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .replay
             .compare_replayed_outputs(&self.local, &mut self.actions);
 
+        let is_outvoted = self.local.verdict == Some(Verdict::Outvoted);
         match (&entry.payload, applied) {
-            (Payload::Command(_), Applied::Output { output, .. }) => {
+            (Payload::Command(_), Applied::Output { output, .. }) if !is_outvoted => {
                 // Only the node that has proposed the command has a waiter for it.
                 if let Some(waiter) = self.writes.take_applied_waiter(at) {
                     self.actions
                         .push_back(Action::WriteApplied { waiter, at, output });
                 }
             }
-            // Without an output, report an unknown outcome. The client retries, and gets the output
-            // from its session.
-            (Payload::Command(_), Applied::NoOutput) => {
+            // Without an output that can be trusted, report an unknown outcome. The client retries,
+            // and gets the output from its session.
+            (Payload::Command(_), _) => {
                 self.writes
                     .fail_committed_as_unknown(at.index, &mut self.actions);
             }
@@ -145,6 +146,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let versions = self.format_versions();
         self.upgrade
             .on_entries_applied(versions_before, versions, &mut self.actions);
+        self.divergence_check
+            .on_entries_applied::<B>(&mut self.local);
         self.reads.on_applied(&self.local, &mut self.actions);
 
         let applied = self.local.applied;

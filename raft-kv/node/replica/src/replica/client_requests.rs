@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use raft_core::{RoleName, health, repair};
-use raft_node_protocol::{Problem, ProblemKind, ReadAvailability};
+use raft_node_protocol::wire::split_command;
+use raft_node_protocol::{Availability, Problem, ProblemKind};
 
 use super::Replica;
 use crate::components::reads::{fail_reads, redirect_lagging_reads};
 use crate::components::writes::reject_writes;
-use crate::{Backend, Freshness, NotApplied, ReadRequest};
+use crate::{Backend, Freshness, NotApplied, ReadRequest, Verdict};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether the node accepts client requests in the next round. If not, leave them in their
@@ -44,6 +45,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(reason) = self.request_rejection() {
             return reject_writes(batch, &reason, &mut self.actions);
         }
+        if let Some(exclusion) = self.standing.exclusion(&self.local) {
+            return reject_writes(batch, &exclusion.into(), &mut self.actions);
+        }
         if self.backend.status().is_blocked {
             let reason = NotApplied::NotNow(Box::new(self.blocked_reason()));
             return reject_writes(batch, &reason, &mut self.actions);
@@ -54,6 +58,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return reject_writes(batch, &reason, &mut self.actions);
         }
 
+        if let Some(reason) = self.divergence_rejection() {
+            let changes = batch.extract_if(.., |(command, _)| has_operation(command));
+            reject_writes(changes.collect(), &reason, &mut self.actions);
+        }
+
         let is_rejected = |(command, _): &(Bytes, W)| self.backend.check_command(command).is_err();
         if batch.iter().any(is_rejected) {
             batch = self.reject_inapplicable_commands(batch);
@@ -61,6 +70,26 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         self.writes
             .propose_or_reject(batch, &self.addresses, &mut self.local, &mut self.actions);
+    }
+
+    /// Why this node, as the leader, accepts no command that changes the state, if so.
+    fn divergence_rejection(&self) -> Option<NotApplied> {
+        let problem = |text| Box::new(ProblemKind::ReplicaDivergence.with_text(text));
+        let rejection = if self.local.verdict == Some(Verdict::NoMajority) {
+            NotApplied::Conflict(problem(
+                "the cluster rejects writes, because its members have different data and no majority agrees",
+            ))
+        } else if self.divergence_check.awaits_verdict(&self.local) {
+            // Let the client retry, because the others may outvote this node and go on without it.
+            NotApplied::NotNow(problem(
+                "the data of the leader differs from that of other members; try again soon",
+            ))
+        } else {
+            return None;
+        };
+
+        // A follower only redirects the client.
+        (self.local.role() == RoleName::Leader).then_some(rejection)
     }
 
     /// Why the backend is blocked, with keys hidden so that any client may see the message.
@@ -101,11 +130,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
 
         // Refresh the catch-up state, because the node may have caught up earlier in this round.
-        self.catch_up.update(&self.local);
-        if self.readability() == ReadAvailability::Removed
-            && let Some(reason) = self.local_read_rejection()
-        {
-            return fail_reads(batch, &reason, &mut self.actions);
+        self.standing.update(&self.local);
+        if let Some(exclusion) = self.standing.exclusion(&self.local) {
+            return fail_reads(batch, &exclusion.into(), &mut self.actions);
         }
         // A log repair takes too long to wait for, so redirect the reads to the leader.
         if self
@@ -140,7 +167,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether this node is a follower that is known to serve reads later than the leader would.
     fn is_follower_unfit_for_reads(&self) -> bool {
         self.local.role() != RoleName::Leader
-            && (self.readability() != ReadAvailability::Readable
+            && (self.availability() != Availability::Serving
                 || self.backend.status().is_blocked
                 || self.local.raft().is_some_and(health::is_disk_stalled))
     }
@@ -148,15 +175,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Why the node does not serve reads from its local state now, if so. Clients then ask another
     /// node.
     pub fn local_read_rejection(&self) -> Option<NotApplied> {
-        let reason = match self.readability() {
-            ReadAvailability::Readable => return None,
-            ReadAvailability::CatchingUp => "this node has not caught up yet; try again soon",
-            ReadAvailability::Removed => "this node was removed from the cluster; ask a member",
-        };
-        let not_formed = self
-            .cluster_wait_reason()
-            .map(|what| NotApplied::NotFormed(Box::new(what)));
-        Some(not_formed.unwrap_or_else(|| NotApplied::NotNow(reason.into())))
+        match self.availability() {
+            Availability::Serving => None,
+            Availability::Excluded(exclusion) => Some(exclusion.into()),
+            Availability::CatchingUp => Some(match self.cluster_wait_reason() {
+                Some(reason) => NotApplied::NotFormed(Box::new(reason)),
+                None => NotApplied::NotNow(
+                    "this node has not caught up with a leader yet; try again soon".into(),
+                ),
+            }),
+        }
     }
 
     /// The error for all requests while the node is stopping or has no cluster. None otherwise.
@@ -167,4 +195,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.cluster_wait_reason()
             .map(|what| NotApplied::NotFormed(Box::new(what)))
     }
+}
+
+/// Whether a command is for the state machine. The others handle sessions, or hash the state.
+fn has_operation(command: &Bytes) -> bool {
+    !matches!(split_command(command), Ok((_, None)))
 }

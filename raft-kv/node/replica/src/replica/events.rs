@@ -17,7 +17,7 @@ use super::Replica;
 use crate::bootstrap::BootstrapMessage;
 use crate::components::{Outbox, peer_filter};
 use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
-use crate::{Backend, ContactedNode, Exit, Fatal, Notice, type_conversions};
+use crate::{Backend, ContactedNode, Exit, Fatal, Notice, Verdict, type_conversions};
 
 /// An event from a connection with another node. `from` is the node that its handshake named.
 ///
@@ -388,13 +388,27 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Sets the nodes that this node has an open connection to, at their current addresses. Call it
     /// before the next tick and before a member command, if the connections have changed.
     pub fn set_connections(&mut self, connections: Vec<ContactedNode>) {
+        self.standing
+            .record_connections(&self.connections, &connections, &self.local);
         self.connections = connections;
     }
 
     /// Records that this node was removed from the cluster, now or before its start. Its log may
     /// never contain the removal.
     pub fn record_own_removal(&mut self) {
-        self.catch_up.record_removal();
+        self.standing.record_removal();
+    }
+
+    /// Records that a member refuses this node's connection, because it has verified another process
+    /// with this node's id.
+    pub fn record_refusal_as_copy(&mut self) {
+        self.standing.record_refusal_as_copy(&self.local);
+    }
+
+    /// Applies the [verdict](Self::verdict) from before the start.
+    pub fn remember_verdict(&mut self, verdict: Verdict) {
+        self.divergence_check
+            .remember_verdict(verdict, &mut self.local);
     }
 
     /// Records the release of another node. Call it before passing any other message of that node's
@@ -422,6 +436,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Dispatches a message from a verified peer. `from` is the sender according to the
     /// connection's handshake.
     pub fn receive_message(&mut self, from: MemberId, message: PeerMessage) {
+        self.standing.record_peer_message(&self.local);
         match message {
             PeerMessage::Raft(envelope) => self.receive(envelope),
             PeerMessage::Bootstrap(message) => self.receive_bootstrap(from, message),
@@ -518,7 +533,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 .notify(Notice::MessageRejected { from, reason });
         }
         if let Some(commit) = leaders_commit {
-            self.catch_up
+            self.standing
                 .record_leader_commit(from.node, commit, &self.local);
         }
     }

@@ -34,6 +34,7 @@ use raft_core::{Effect, Event, Index, Outcome, ProposalId};
 
 use crate::components::apply_lag::ApplyLag;
 use crate::components::apply_queue::{ApplyQueue, ApplyTask};
+use crate::components::availability::Standing;
 use crate::components::backpressure::LogBacklog;
 use crate::components::commit_broadcast::CommitBroadcast;
 use crate::components::corruption_repair::CorruptionRepair;
@@ -50,7 +51,6 @@ use crate::components::reads::PendingReads;
 use crate::components::shutdown::Shutdown;
 use crate::components::snapshot_transfer::{SnapshotReceiver, SnapshotSender};
 use crate::components::snapshots::Snapshots;
-use crate::components::stale_reads::CatchUpState;
 use crate::components::standby::VoterReplacer;
 use crate::components::state_machine_clock::StateMachineClock;
 use crate::components::version_upgrade::VersionUpgrade;
@@ -60,7 +60,7 @@ use crate::components::writes::PendingWrites;
 use crate::components::{LocalNode, Outbox};
 use crate::fetch::Requester;
 use crate::unstarted_members::UnstartedMembers;
-use crate::{Action, Backend, ContactedNode, Defragmentation, Fatal, Notice};
+use crate::{Action, Backend, ContactedNode, Defragmentation, Fatal, Notice, Verdict};
 
 /// The logic of one node, without I/O. `W` and `R` are the waiters of writes and reads.
 pub struct Replica<B: Backend, W, R> {
@@ -73,7 +73,7 @@ pub struct Replica<B: Backend, W, R> {
     reads: PendingReads<R>,
     /// Membership changes that are not decided yet.
     pending_membership_changes: BTreeSet<ProposalId>,
-    catch_up: CatchUpState,
+    standing: Standing,
     /// The graceful shutdown in progress. None until the node is told to stop.
     shutdown: Option<Shutdown>,
 
@@ -227,7 +227,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             } => self
                 .writes
                 .fail_committed_as_unknown(Index(u64::MAX), &mut self.actions),
-            Event::Removed { .. } => self.catch_up.record_removal(),
+            Event::Removed { .. } => self.standing.record_removal(),
             Event::MembershipCommitted { .. } => self.pings.ping_soon(),
             // From now on, only the membership says where the other nodes are.
             Event::ClaimEnded { .. } => self.addresses.refresh(&self.local, &mut self.actions),
@@ -251,7 +251,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             }
         }
 
-        self.catch_up.update(&self.local);
+        self.standing.update(&self.local);
         self.maintain_files();
         self.poll_backend();
         if (self.poll_downloads() || !self.actions.is_empty())
@@ -262,9 +262,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         self.unapplied.end_round();
         self.backlog.update_stalled(self.has_backlog(), &self.local);
-        // Stop the state machine's clock while a blocked or stalled leader rejects writes, because
+        // Stop the state machine's clock while a leader is blocked, stalled or outvoted, because
         // its clients cannot renew their leases.
-        let rejects_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
+        let rejects_writes = self.backend.status().is_blocked
+            || self.backlog.is_stalled()
+            || self.local.verdict == Some(Verdict::Outvoted);
         self.machine_clock
             .record_request_acceptance(self.accepts_requests() && !rejects_writes);
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 use raft_core::tuning::{self, DiskSummary};
 use raft_core::{
     Boot, ClusterId, Config, ConfigError, HardState, Identity, Index, LogId, MemberId, Membership,
-    RecoverError, Snapshot, StateMachineKind, Term, repair,
+    NodeId, RecoverError, Snapshot, StateMachineKind, Term,
 };
 use raft_node_machine::hash::BuildInfo;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
-    ApplyLag, ApplyQueue, CatchUpState, CommitBroadcast, CorruptionRepair, DivergenceCheck,
-    FetchServer, LocalDelays, LogBacklog, LogRepair, MembershipAnnouncer, PeerAddresses,
-    PendingReads, PendingWrites, Pings, PreferredLeader, Replica, SnapshotReceiver, SnapshotSender,
-    Snapshots, StateMachineClock, VersionUpgrade, VoterReplacer, WipedMembers,
+    ApplyLag, ApplyQueue, CommitBroadcast, CorruptionRepair, DivergenceCheck, FetchServer,
+    LocalDelays, LogBacklog, LogRepair, MembershipAnnouncer, PeerAddresses, PendingReads,
+    PendingWrites, Pings, PreferredLeader, Replica, SnapshotReceiver, SnapshotSender, Snapshots,
+    Standing, StateMachineClock, VersionUpgrade, VoterReplacer, WipedMembers,
 };
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::components::divergence_check::replay::ReplayCheck;
@@ -123,6 +123,19 @@ pub enum ClusterOrigin {
     },
     /// Wait until the leader of an existing cluster adds this node.
     Join,
+}
+
+impl ClusterOrigin {
+    /// The address of `node` in the list of initial members, if there is a list.
+    fn listed_address(&self, node: NodeId) -> Option<&String> {
+        match self {
+            Self::Bootstrap(initial_members)
+            | Self::Restore {
+                initial_members, ..
+            } => initial_members.get(&node),
+            Self::Join => None,
+        }
+    }
 }
 
 /// The content of the data directory of a node that belongs to a cluster.
@@ -247,6 +260,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let hello_interval_ticks = config.core.heartbeat_ticks;
         let recorded = disk.as_ref().and_then(|disk| disk.recorded_members.clone());
 
+        let listed_address = origin.listed_address(member.node).cloned();
+
         let phase = match (disk, origin) {
             // The cluster in the data directory takes precedence over the settings.
             (Some(disk), _) => {
@@ -303,6 +318,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .addresses
             .start(addresses, &replica.local, &mut replica.actions);
 
+        let address = replica.addresses.peers().get(&member.node);
+        replica.standing =
+            Standing::after_start(listed_address.is_some_and(|listed| address != Some(&listed)));
+
         if let Some((file, snapshot)) = disk_snapshot {
             replica.start_from_snapshot(file, &snapshot);
         }
@@ -319,13 +338,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Creates the replica and its components. `backend` must hold the state of `snapshot`.
     fn new(local: LocalNode, backend: B, snapshot: Option<SnapshotFile>) -> Self {
-        let was_corrupt = local.raft().and_then(repair::claim).is_some();
         Self {
             actions: VecDeque::new(),
             writes: PendingWrites::new(),
             reads: PendingReads::new(),
             pending_membership_changes: BTreeSet::new(),
-            catch_up: CatchUpState::after_start(was_corrupt),
+            standing: Standing::default(),
             shutdown: None,
             backlog: LogBacklog::default(),
             apply_lag: ApplyLag::default(),

@@ -2,14 +2,14 @@
 
 use raft_core::{Identity, Index, MemberId, NodeId, Raft, Status};
 use raft_node_protocol::release::Release;
-use raft_node_protocol::{Problem, ReadAvailability};
+use raft_node_protocol::{Availability, Problem};
 
 use super::Replica;
 use crate::bootstrap::NodeAddresses;
 use crate::components::local_node::ClusterPhase;
 use crate::components::log_repair::MissingLogData;
 use crate::components::peer_filter;
-use crate::{Backend, Divergence, NodeView, NotApplied};
+use crate::{Backend, Divergence, NodeView, NotApplied, Verdict};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// The identity of the node. The cluster is unknown until it is formed.
@@ -105,16 +105,35 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.wiped.list(&self.local)
     }
 
-    /// Whether the node may serve reads from its local state.
+    /// Whether the node may serve clients.
     #[must_use]
-    pub fn readability(&self) -> ReadAvailability {
-        self.catch_up.readability(&self.local)
+    pub fn availability(&self) -> Availability {
+        self.standing.availability(&self.local)
+    }
+
+    /// Whether the node may tell clients the addresses of the members.
+    #[must_use]
+    pub fn may_announce_addresses(&self) -> bool {
+        self.standing.may_announce_addresses(&self.local)
     }
 
     /// Whether the node has applied all that was committed when it first heard a leader.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
-        self.catch_up.has_caught_up()
+        self.standing.has_caught_up()
+    }
+
+    /// Whether a majority disagrees with this node's outputs or state.
+    #[must_use]
+    pub fn is_outvoted(&self) -> bool {
+        self.local.is_outvoted
+    }
+
+    /// What a divergence forbids this node to do. Pass it to [`Replica::remember_verdict`] after a
+    /// restart.
+    #[must_use]
+    pub fn verdict(&self) -> Option<Verdict> {
+        self.local.verdict
     }
 
     /// The data that the last attempt at a log repair could not find. None while there is a leader.

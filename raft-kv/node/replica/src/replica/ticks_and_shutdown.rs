@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raft_core::health::CpuWait;
-use raft_node_protocol::ReadAvailability;
+use raft_node_protocol::Exclusion;
 
 use super::Replica;
 use crate::Backend;
@@ -38,6 +38,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.delays.report_to_core(&mut self.local);
         self.local.tick(elapsed_ticks);
 
+        self.standing.tick(&self.local);
         self.membership_announcer.tick(elapsed_ticks);
         self.addresses
             .tick(elapsed_ticks, &self.local, &mut self.actions);
@@ -54,7 +55,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.corruption.tick(local, actions);
         // Skip the divergence check on a removed node. Its log may not show the removal, and no
         // member would acknowledge its hash reports.
-        if self.catch_up.readability(local) != ReadAvailability::Removed {
+        if self.standing.exclusion(local) != Some(Exclusion::Removed) {
             self.divergence_check.tick(&self.backend, local, actions);
         }
 

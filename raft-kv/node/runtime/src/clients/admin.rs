@@ -73,7 +73,7 @@ pub(super) async fn run<S: Service>(
     Ok(reply)
 }
 
-/// Writes the audit record for a membership change or a leadership transfer.
+/// Writes the audit record for a command that has changed the cluster.
 fn write_audit_record(caller: &Caller, command: &Admin, reply: &AdminReply) {
     let (action, node, address) = match (command, reply) {
         // Write no audit record for a command that has changed nothing.
@@ -91,6 +91,7 @@ fn write_audit_record(caller: &Caller, command: &Admin, reply: &AdminReply) {
         (Admin::SetPriority { id, .. }, _) => ("set priority", *id, None),
         (Admin::PauseReplacements { pause_ms: 0 }, _) => ("resume replacements", 0, None),
         (Admin::PauseReplacements { .. }, _) => ("pause replacements", 0, None),
+        (Admin::AcceptDivergence, _) => ("accept divergence", 0, None),
         (_, AdminReply::Transferring { to }) => ("move leadership", *to, None),
         _ => return,
     };
@@ -144,7 +145,10 @@ async fn execute<S: Service>(
         Admin::SetPriority { id, priority } => MemberCommand::SetPriority { id, priority },
         Admin::PauseReplacements { pause_ms } => MemberCommand::PauseReplacements { pause_ms },
         Admin::TransferLeadership { to } => return transfer_leadership(inbox, to).await,
-        Admin::HashState => return hash_state(inbox, caller).await,
+        Admin::HashState => return hash_state(inbox, caller, Command::hash_state()).await,
+        Admin::AcceptDivergence => {
+            return hash_state(inbox, caller, Command::accept_divergence()).await;
+        }
         Admin::Scrub { start } => return scrub(clients, inbox, caller, start).await,
     };
 
@@ -336,15 +340,16 @@ async fn transfer_leadership<S: Service>(
     }
 }
 
-/// Proposes an entry that makes every member hash its state at the same log index.
+/// Proposes a `command` that makes every member hash its state at the same log index.
 async fn hash_state<S: Service>(
     inbox: &RequestQueue<S>,
     caller: &Caller,
+    command: Command<<ProtocolOf<S> as Protocol>::Operation>,
 ) -> Result<AdminReply, ErrorOf<S>> {
     let (reply, applied) = oneshot::channel();
-    let command = wire::encode_command::<<ProtocolOf<S> as Protocol>::Operation>(&Command {
+    let command = wire::encode_command(&Command {
         principal: caller.user.clone(),
-        ..Command::hash_state()
+        ..command
     });
     let batch = LoopRequest::Batch {
         writes: vec![(command, WriteWaiter::Internal(reply))],

@@ -123,8 +123,7 @@ pub struct ObservedState {
     pub hears_leader: bool,
     /// Whether the node has applied all committed entries at least once since its start. If not,
     /// its access rules may be outdated, and may allow everything although authentication is
-    /// enabled. Always true without certificates, and true after the replay if the node has never
-    /// had a user.
+    /// enabled. Always true without certificates.
     pub has_caught_up: bool,
 }
 

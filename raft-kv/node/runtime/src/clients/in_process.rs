@@ -13,7 +13,7 @@ use raft_node_client::{
 };
 use raft_node_protocol::access::{Caller, NODE, Token};
 use raft_node_protocol::budget::Budgets;
-use raft_node_protocol::{Protocol, ReadAvailability, Request, wire};
+use raft_node_protocol::{Availability, Protocol, Request, wire};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -49,7 +49,7 @@ pub struct LocalClients<S: Service> {
     pub budgets: Arc<Budgets>,
     /// The newest view of the cluster.
     pub view: watch::Receiver<ClusterView>,
-    pub readability: watch::Receiver<ReadAvailability>,
+    pub availability: watch::Receiver<Availability>,
 }
 
 impl<S: Service> Clone for LocalClients<S> {
@@ -63,7 +63,7 @@ impl<S: Service> Clone for LocalClients<S> {
             security: self.security.clone(),
             budgets: self.budgets.clone(),
             view: self.view.clone(),
-            readability: self.readability.clone(),
+            availability: self.availability.clone(),
         }
     }
 }
@@ -90,7 +90,7 @@ impl<S: Service> LocalClients<S> {
             security: security.clone(),
             budgets: clients.budgets.clone(),
             view,
-            readability: clients.readability.subscribe(),
+            availability: clients.availability.subscribe(),
         }
     }
 

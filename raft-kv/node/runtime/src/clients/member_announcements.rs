@@ -2,9 +2,10 @@
 //! its own is removed.
 //!
 //! The node repeats the addresses when it learns of a leader. Clients that wait for a leader then
-//! request the status at once. All other clients, including older releases, ignore the repetition.
+//! request the status at once. All other clients ignore the repetition.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use raft_node_protocol::access::Caller;
@@ -55,8 +56,8 @@ impl<S: Service> Clients<S> {
         announcements.members = Some(members);
     }
 
-    /// Wakes the clients that wait for a leader, by sending the addresses again.
-    pub(super) fn announce_leader(&self) {
+    /// Sends the addresses again, which also wakes the clients that wait for a leader.
+    pub(super) fn repeat_announcement(&self) {
         let announcements = self.announcements();
         if let Some(members) = &announcements.members {
             for subscriber in announcements.subscribers.values() {
@@ -67,6 +68,9 @@ impl<S: Service> Clients<S> {
 
     /// Sends the members' addresses to a subscriber, if it has permission to read the status.
     fn send_addresses(&self, subscriber: &Subscriber<S>, members: &MemberAddresses) {
+        if !self.may_announce.load(Ordering::Relaxed) {
+            return;
+        }
         let (Some(caller), Some(rules)) = (&subscriber.caller, self.rules()) else {
             return;
         };

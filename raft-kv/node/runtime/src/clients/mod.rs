@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::budget::Budgets;
-use raft_node_protocol::{Header, Protocol, ReadAvailability};
+use raft_node_protocol::{Availability, Header, Protocol};
 use raft_node_replica::{Backend, Freshness};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -94,15 +94,15 @@ pub(crate) struct Clients<S: Service> {
     has_caught_up: AtomicBool,
     /// Whether the access rules may still be incomplete. See [`Self::may_lack_users`].
     may_lack_users: AtomicBool,
-    /// Whether authentication was enabled when the node last stopped.
-    was_auth_enabled: bool,
     /// Whether authentication is enabled in the newest access rules.
     is_auth_enabled: AtomicBool,
-    /// Whether the node can serve stale reads, as of the last round of the node loop.
-    readability: watch::Sender<ReadAvailability>,
+    /// Whether the node serves clients, as of the last round of the node loop.
+    availability: watch::Sender<Availability>,
     /// The access rules as of the last round of the node loop. `None` before the first round.
     rules: watch::Sender<Option<S::Rules>>,
     announcements: Mutex<Announcements<S>>,
+    /// Whether the node may announce the members' addresses, as of the last round of the node loop.
+    may_announce: AtomicBool,
     pub(crate) traffic: Arc<ClientTraffic>,
     closing: watch::Receiver<bool>,
     /// Keeps the channel of [`ConnectionCloser`] open while any connection holds this shared state.
@@ -144,11 +144,11 @@ impl<S: Service> Clients<S> {
             }),
             has_caught_up: AtomicBool::new(has_caught_up),
             may_lack_users: AtomicBool::new(!has_caught_up && S::Rules::HAS_USERS),
-            was_auth_enabled,
             is_auth_enabled: AtomicBool::new(false),
-            readability: watch::Sender::new(ReadAvailability::CatchingUp),
+            availability: watch::Sender::new(Availability::CatchingUp),
             rules: watch::Sender::new(None),
             announcements: Mutex::default(),
+            may_announce: AtomicBool::new(false),
             traffic: Arc::new(ClientTraffic::new(ProtocolOf::<S>::SERVICE_REQUEST_KINDS)),
             closing,
             _shutdown_guard: shutdown_guard,
@@ -246,30 +246,27 @@ impl<S: Service> Clients<S> {
         &self,
         replica: &ReplicaOf<S>,
         polled: PollOutcome<S::Rules>,
-        readability: ReadAvailability,
+        availability: Availability,
     ) {
-        self.readability
-            .send_if_modified(|current| std::mem::replace(current, readability) != readability);
+        self.availability
+            .send_if_modified(|current| std::mem::replace(current, availability) != availability);
 
-        // If no user was ever defined, the log replay cannot miss any permissions, so the node
-        // needs no leader to catch up.
-        let has_no_users =
-            S::Rules::HAS_USERS && !self.was_auth_enabled && polled.access.version == 0;
-        let needs_no_leader = has_no_users && readability == ReadAvailability::Readable;
         let view = replica.view();
         let observed = ObservedState {
             header: response_header::<S>(&view, replica.backend()),
             versions: replica.format_versions(),
             is_established_leader: polled.is_established_leader,
             hears_leader: view.has_live_leader,
-            has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),
+            has_caught_up: self.has_caught_up.load(Ordering::Relaxed),
         };
         let previous = std::mem::replace(&mut *self.observed(), observed);
         self.publish_rules(polled.rules, polled.access);
 
         let knew_leader = previous.hears_leader && previous.header.term == observed.header.term;
-        if observed.hears_leader && !knew_leader {
-            self.announce_leader();
+        let may_announce = replica.may_announce_addresses();
+        let could_announce = self.may_announce.swap(may_announce, Ordering::Relaxed);
+        if (observed.hears_leader && !knew_leader) || (may_announce && !could_announce) {
+            self.repeat_announcement();
         }
     }
 

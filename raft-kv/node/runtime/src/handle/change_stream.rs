@@ -7,15 +7,15 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use raft_node_machine::AppliedCommand;
-use raft_node_protocol::ReadAvailability;
+use raft_node_protocol::Availability;
 use tokio::sync::{broadcast, watch};
 
 /// The stream that `follow` returns: the commands that the node applies after `follow` has read the
 /// state.
 ///
 /// The stream ends whenever it might miss a command: the caller has fallen more than 256 commands
-/// behind, a snapshot has replaced the state, or the node has stopped or was removed. Then call
-/// `follow` again.
+/// behind, a snapshot has replaced the state, or the node has stopped, was removed or was
+/// outvoted. Then call `follow` again.
 #[must_use = "it reports nothing unless it is kept and awaited"]
 pub struct Changes {
     /// Polls for the next command. `None` once the stream has ended.
@@ -28,7 +28,7 @@ type PollNext = dyn FnMut(&mut Context<'_>) -> Poll<Option<AppliedCommand>> + Se
 
 struct CommandSource {
     commands: broadcast::Receiver<AppliedCommand>,
-    readability: watch::Receiver<ReadAvailability>,
+    availability: watch::Receiver<Availability>,
 }
 
 impl CommandSource {
@@ -37,7 +37,7 @@ impl CommandSource {
         let command = tokio::select! {
             biased;
             command = self.commands.recv() => command.ok()?,
-            Ok(_) = self.readability.wait_for(|now| *now == ReadAvailability::Removed) => {
+            Ok(_) = self.availability.wait_for(|now| now.exclusion().is_some()) => {
                 return None;
             }
         };
@@ -48,11 +48,11 @@ impl CommandSource {
 impl Changes {
     pub(super) fn new(
         commands: broadcast::Receiver<AppliedCommand>,
-        readability: watch::Receiver<ReadAvailability>,
+        availability: watch::Receiver<Availability>,
     ) -> Self {
         let source = CommandSource {
             commands,
-            readability,
+            availability,
         };
         let mut next = Box::pin(source.receive());
         let poll = move |context: &mut Context<'_>| {

@@ -123,7 +123,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
                 NotApplied::NotLeader { .. } | NotApplied::Stopping => {
                     return Err(NodeError::NotLeader(term));
                 }
-                NotApplied::Rejected(_) | NotApplied::TooLarge => {
+                NotApplied::Rejected(_) | NotApplied::Conflict(_) | NotApplied::TooLarge => {
                     return Err(NodeError::Rejected(not_applied_error(reason)));
                 }
                 _ if Instant::now() + RETRY_DELAY >= deadline => {

@@ -17,7 +17,7 @@ use raft_node_client::{Options, deadline_after};
 use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
-use raft_node_protocol::{Protocol, ReadAvailability, RequestError};
+use raft_node_protocol::{Protocol, RequestError};
 use raft_node_replica::{Exit, Freshness, NotApplied, ReadRequest};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -261,14 +261,17 @@ impl<S: Service> Handle<S> {
         let deadline = self.deadline();
         let condition_met = wait_until::wait_for_condition(&self.channels.applied, deadline, check);
 
-        let mut readability = self.channels.clients.readability.clone();
+        let mut availability = self.channels.clients.availability.clone();
+        let excluded = async {
+            let excluded = availability.wait_for(|now| now.exclusion().is_some()).await;
+            excluded.map(|now| now.exclusion())
+        };
         let error: HandleError<S> = tokio::select! {
             biased;
             result = condition_met => return result,
             exit = self.control.ended() => NodeError::Stopped(exit),
-            Ok(_) = readability.wait_for(|now| *now == ReadAvailability::Removed) => {
-                let reason = "this node was removed from the cluster; ask a member";
-                NodeError::Rejected(RequestError::Invalid(reason.into()))
+            Ok(Some(exclusion)) = excluded => {
+                NodeError::Rejected(RequestError::Invalid(format!("{exclusion}; ask another node")))
             }
             () = sleep_until(deadline) => NodeError::ConditionNotMet(self.control.timeout),
         };
@@ -327,9 +330,9 @@ impl Handle<AnyService> {
         T: Send + 'static,
         F: FnOnce(&BackendOf<AnyService>) -> T + Send + 'static,
     {
-        let readability = self.channels.clients.readability.clone();
+        let availability = self.channels.clients.availability.clone();
         let inspect = |backend: &BackendOf<AnyService>| {
-            let changes = Changes::new(backend.machine.subscribe(), readability);
+            let changes = Changes::new(backend.machine.subscribe(), availability);
             (inspect(backend), changes)
         };
         self.read(inspect).await

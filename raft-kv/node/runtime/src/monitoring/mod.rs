@@ -11,7 +11,7 @@ use std::time::Duration;
 use raft_core::health::Slowness;
 use raft_core::{ClusterId, Index, NodeId};
 use raft_log::Counters;
-use raft_node_protocol::{FileKind, NodeStatus, ReadAvailability};
+use raft_node_protocol::{Availability, FileKind, NodeStatus};
 use raft_node_replica::{Freshness, NotApplied};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -74,7 +74,7 @@ pub struct NodeState {
     pub is_apply_blocked: bool,
     /// Whether this node has diverged from a majority of the members.
     pub is_outvoted: bool,
-    pub readability: ReadAvailability,
+    pub availability: Availability,
     /// A running voter that has not connected to this node yet. Only set shortly after the start.
     pub voter_yet_to_connect: Option<raft_core::NodeId>,
     /// Whether the node was told to stop.

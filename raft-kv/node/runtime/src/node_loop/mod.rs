@@ -26,6 +26,7 @@ mod status_report;
 mod task_failures;
 #[cfg(test)]
 mod tests;
+mod verdict_markers;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,7 +36,7 @@ use std::time::{Duration, SystemTime};
 use raft_core::{ProposalId, RoleName};
 use raft_log::Reader;
 use raft_node_disk::WatchedFiles;
-use raft_node_protocol::{Advisor, Header, ReadAvailability};
+use raft_node_protocol::{Advisor, Availability, Exclusion, Header};
 use raft_node_replica::ticks::{ticks_in, ticks_to_duration};
 use raft_node_replica::{
     Action, Corruption, DiskEvent, Exit, PeerEvent, PeerMessage, SessionBackend, WriteFailure,
@@ -52,7 +53,7 @@ use crate::lifecycle::StopStep;
 use crate::monitoring::{Liveness, StateSize};
 use crate::peers::Peers;
 use crate::port::Port;
-use crate::port::handshake::HandshakePolicy;
+use crate::port::handshake::{HandshakePolicy, is_duplicate_process_refusal};
 use crate::service::{Context, NodePermission, ProtocolOf, ReplicaOf, Service};
 use crate::threads::DiskThreads;
 use crate::threads::cpu_wait::CpuMonitor;
@@ -70,6 +71,7 @@ use problems::Problems;
 use scrub_schedule::ScrubSchedule;
 use shutdown::LOG_CLOSE_TIMEOUT;
 use task_failures::TaskFailures;
+use verdict_markers::VerdictMarkers;
 
 /// Limit on the local events, and on the peer events, that one round of the loop processes.
 const EVENTS_PER_ROUND_MAX: usize = 1024;
@@ -140,6 +142,7 @@ pub(crate) struct NodeLoop<S: Service> {
     scrub_schedule: ScrubSchedule,
     corrupt_files: CorruptFiles,
     disk_watchdog: DiskWatchdog,
+    verdict_markers: VerdictMarkers,
     health: HealthTracker,
     inbound_peers: InboundPeers,
     loop_metrics: LoopMetrics,
@@ -164,6 +167,7 @@ impl<S: Service> NodeLoop<S> {
             corrupt_files: CorruptFiles::found_at_startup(std::mem::take(
                 &mut components.corruption_at_start,
             )),
+            verdict_markers: VerdictMarkers::open(&components.data_dir, &mut components.replica),
             node: components,
             round: Round {
                 local_events: Vec::new(),
@@ -339,6 +343,14 @@ impl<S: Service> NodeLoop<S> {
         if replica.is_bootstrapping() && peers.is_refused_by_cluster() {
             replica.on_refused_by_cluster();
         }
+        if replica.leader().is_none()
+            && peers
+                .refusing_peers(is_duplicate_process_refusal)
+                .next()
+                .is_some()
+        {
+            replica.record_refusal_as_copy();
+        }
     }
 
     /// Processes client requests within the round's time budget. The replica gets all writes as one
@@ -494,11 +506,13 @@ impl<S: Service> NodeLoop<S> {
         // round.
         self.node.publisher.publish(&self.node.replica);
         self.report_defragmentation();
-        let readability = self.node.replica.readability();
-        let is_removed = readability == ReadAvailability::Removed;
+        let availability = self.node.replica.availability();
+        let is_removed = availability == Availability::Excluded(Exclusion::Removed);
         self.node
             .removal_marker
             .set_flag(is_removed, &self.node.files);
+        self.verdict_markers
+            .update(self.node.replica.verdict(), &self.node.files);
 
         let (service, mut context) = self.service_with_context();
         let outcome = service.poll(&mut context);
@@ -511,7 +525,7 @@ impl<S: Service> NodeLoop<S> {
             files,
             ..
         } = &mut self.node;
-        clients.publish_state(replica, outcome, readability);
+        clients.publish_state(replica, outcome, availability);
         if replica.has_caught_up() {
             clients.mark_caught_up();
         }

@@ -1,7 +1,9 @@
 //! Collects a node's status, its metrics, and its problems with other nodes.
 
 use raft_core::{Index, MemberId, Raft, RoleName, Term, health, repair};
-use raft_node_protocol::{NodeStatus, Problem, ProblemKind, ReadAvailability, Reply, days_until};
+use raft_node_protocol::{
+    Availability, Exclusion, NodeStatus, Problem, ProblemKind, Reply, days_until,
+};
 use raft_node_replica::ticks::ticks_to_duration;
 use raft_node_replica::unstarted_members::{UNSTARTED, started_members};
 use raft_node_replica::{
@@ -222,7 +224,7 @@ impl<S: Service> NodeLoop<S> {
         let replica = &self.node.replica;
         let status = replica.status();
         let election_in = status.as_ref().and_then(|status| status.election_in_ticks);
-        let is_removed = replica.readability() == ReadAvailability::Removed;
+        let is_removed = replica.availability() == Availability::Excluded(Exclusion::Removed);
         let member = status.filter(|status| status.member_role.is_some() && !is_removed);
         let apply_lag = self.health.apply_lag(replica.ticks());
 
@@ -249,10 +251,8 @@ impl<S: Service> NodeLoop<S> {
             is_applying: replica.backend().status().is_applying
                 || self.health.has_applied_recently(replica.ticks()),
             is_apply_blocked: replica.backend().status().is_blocked,
-            is_outvoted: replica
-                .divergence()
-                .is_some_and(|divergence| divergence.is_outvoted),
-            readability: replica.readability(),
+            is_outvoted: replica.is_outvoted(),
+            availability: replica.availability(),
             voter_yet_to_connect: self.voter_yet_to_connect(),
             is_stopping: self.is_stopping,
         }
@@ -305,9 +305,10 @@ impl<S: Service> NodeLoop<S> {
             corrupt_files: self.corrupt_files.unrepaired_count(),
             disk_hang_seconds: self.disk_watchdog.hanging_seconds(),
             tasks: self.task_failures.metrics(&self.corrupt_files),
-            diverged_members: replica
-                .divergence()
-                .map_or(0, |divergence| divergence.members.len().max(1)),
+            diverged_members: match replica.divergence() {
+                Some(divergence) => divergence.members.len().max(1),
+                None => usize::from(replica.verdict().is_some()),
+            },
             compared_index: replica.last_compared_index().0,
             is_state_comparable: replica.is_state_comparable(),
             lacks_entries: replica.raft().and_then(repair::claim).is_some(),
@@ -339,7 +340,7 @@ impl<S: Service> NodeLoop<S> {
     /// Collects the problems with other members, ignoring former members.
     fn peer_problems(&self) -> Vec<Problem> {
         let replica = &self.node.replica;
-        if replica.readability() == ReadAvailability::Removed {
+        if replica.availability() == Availability::Excluded(Exclusion::Removed) {
             return vec![Problem::other(
                 "this node was removed from the cluster; stop it",
             )];

@@ -331,6 +331,8 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     type Object = StoreObjectToRead;
     type FileList = Archive;
 
+    const HAS_EXACT_STATE_HASH: bool = true;
+
     fn release(&self) -> Release {
         self.machine.release()
     }

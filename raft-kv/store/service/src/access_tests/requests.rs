@@ -160,6 +160,7 @@ fn admin_requests() -> Vec<(&'static str, Request, RequiredPermission)> {
         admin("member priority", Admin::SetPriority { id: 1, priority: 1 }),
         admin("leader move", Admin::TransferLeadership { to: 0 }),
         admin("check", Admin::HashState),
+        admin("accept divergence", Admin::AcceptDivergence),
         admin("check files", Admin::Scrub { start: true }),
         admin("last check", Admin::Scrub { start: false }),
     ]

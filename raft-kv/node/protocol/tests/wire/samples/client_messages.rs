@@ -332,6 +332,11 @@ pub(super) fn admin() -> Vec<Sample> {
         ),
         ask("admin hash state", Admin::HashState, "010100 02 05"),
         ask(
+            "admin accept divergence",
+            Admin::AcceptDivergence,
+            "010100 02 0a",
+        ),
+        ask(
             "admin standby",
             Admin::SetStandby {
                 id: 2,

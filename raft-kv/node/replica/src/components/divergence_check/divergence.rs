@@ -17,8 +17,9 @@ pub struct Divergence {
     /// Whether command outputs have diverged. If false, only the states have diverged.
     pub has_different_outputs: bool,
     /// Whether a quorum of the voters agree with each other, and not with this node. If so, this
-    /// node fails its readiness check and transfers leadership. A member that copied its database
-    /// from another member counts as one voter together with that member.
+    /// node fails its readiness check and transfers leadership. If its outputs differ, it also
+    /// rejects reads. A member that copied its database from another member counts as one voter
+    /// together with that member.
     pub is_outvoted: bool,
     /// The log index at which this node copied its database from another member, if it did.
     pub copied_at: Option<u64>,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use raft_core::{Entry, Identity, Index, Payload};
 use raft_node_machine::hash::{HashItemKind, HashSum, ItemHash, StateScanResult};
-use raft_node_protocol::wire::is_hash_state_command;
+use raft_node_protocol::wire::{is_accept_divergence_command, is_hash_state_command};
 
 use crate::{Applied, Backend};
 
@@ -39,6 +39,8 @@ pub(crate) struct LocalHashes {
     pub(super) state_bytes: u64,
     /// Whether a scan has found that equal states have different hashes.
     pub(crate) is_hash_unstable: bool,
+    /// The last entry with which an operator has accepted the divergence, or zero.
+    pub(super) divergence_accepted_at: Index,
 }
 
 /// The hashes of one *run*: consecutive entries that this node has applied to one state.
@@ -91,6 +93,9 @@ impl LocalHashes {
         }
 
         let is_requested = is_hash_request(entry);
+        if is_requested && is_divergence_acceptance(entry) {
+            self.divergence_accepted_at = at;
+        }
         if is_requested || at.0.is_multiple_of(STATE_HASH_INTERVAL_ENTRIES) {
             match backend.state_hash() {
                 None => {}
@@ -268,6 +273,10 @@ impl LocalHashes {
 #[inline]
 pub(crate) fn is_hash_request(entry: &Entry) -> bool {
     matches!(&entry.payload, Payload::Command(command) if is_hash_state_command(command))
+}
+
+fn is_divergence_acceptance(entry: &Entry) -> bool {
+    matches!(&entry.payload, Payload::Command(command) if is_accept_divergence_command(command))
 }
 
 fn push_bounded(recent: &mut RecentHashes, count_max: usize, at: Index, hash: u64) {

@@ -8,6 +8,7 @@
 //!
 //! A member is *outvoted* by a majority of independent witnesses. A copy of a database has all the
 //! faults of its source, so it is a witness only of differences that have begun after the copy.
+//! The [verdict] says what the node may still do.
 //!
 //! A state without a cheap hash needs a *scan*, after the same entry on all members. The leader
 //! proposes that entry when there is something new to compare, and less often for a large state.
@@ -18,6 +19,7 @@ mod pairwise;
 pub(crate) mod replay;
 #[cfg(test)]
 mod tests;
+mod verdict;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +36,8 @@ use crate::wire::{Difference, HashReport, PeerMessage};
 pub use divergence::Divergence;
 use pairwise::PeerComparison;
 use replay::ReplayCheck;
+use verdict::RememberedVerdict;
+pub use verdict::Verdict;
 
 /// The longest interval between hash reports. It applies if the election timeout is long.
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(3);
@@ -51,6 +55,9 @@ pub(crate) struct DivergenceCheck {
     pub(crate) replay: ReplayCheck,
     peers: BTreeMap<MemberId, PeerExchange>,
     divergence: Option<Divergence>,
+    remembered: Option<RememberedVerdict>,
+    /// Since when this node differs from a voter, and no majority is known to agree with it.
+    undecided_since_ticks: Option<u64>,
     report_at_ticks: u64,
     /// The number of finished state scans as of the last tick.
     scans_ended: u64,
@@ -102,9 +109,7 @@ impl DivergenceCheck {
 
     pub(crate) fn problems(&self, local: &LocalNode) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if let Some(divergence) = self.divergence() {
-            problems.push(ProblemKind::ReplicaDivergence.with_text(divergence.to_string()));
-        }
+        problems.extend(self.divergence_problem(local));
         if let Some(reason) = local.hashes.missing_hash_reason() {
             let text = format!("the state cannot be compared with other members: {reason}");
             problems.push(ProblemKind::DivergenceCheckImpossible.with_text(text));
@@ -112,9 +117,23 @@ impl DivergenceCheck {
         problems
     }
 
-    pub(crate) fn tick(
+    /// Describes the divergence, and what it forbids this node to do.
+    fn divergence_problem(&self, local: &LocalNode) -> Option<Problem> {
+        let consequence = local.verdict.map(Verdict::consequence);
+        let text = match (self.divergence(), consequence) {
+            (None, None) => return None,
+            (Some(divergence), None) => divergence.to_string(),
+            (Some(divergence), Some(consequence)) => format!("{divergence}; {consequence}"),
+            (None, Some(consequence)) => format!(
+                "this node differed from other members before its restart, and no majority has confirmed its state since; {consequence}"
+            ),
+        };
+        Some(ProblemKind::ReplicaDivergence.with_text(text))
+    }
+
+    pub(crate) fn tick<B: Backend>(
         &mut self,
-        backend: &impl Backend,
+        backend: &B,
         local: &mut LocalNode,
         out: &mut impl Outbox,
     ) {
@@ -136,6 +155,7 @@ impl DivergenceCheck {
 
         self.update_members(local);
         self.update_outvoted_members(local);
+        self.update_verdict(B::HAS_EXACT_STATE_HASH, local);
         self.send_reports(backend, local, out);
 
         if backend.state_hash().is_none() && self.is_scan_due(local) && self.needs_scan(local) {
@@ -150,11 +170,11 @@ impl DivergenceCheck {
     }
 
     /// Handles a peer's hash report. `from` is the node that the connection's handshake named.
-    pub(crate) fn receive(
+    pub(crate) fn receive<B: Backend>(
         &mut self,
         from: MemberId,
         report: &HashReport,
-        backend: &impl Backend,
+        backend: &B,
         local: &mut LocalNode,
     ) {
         // Ignore non-members: they raise no alarm, and get no hashes.
@@ -181,6 +201,30 @@ impl DivergenceCheck {
             recorded.outvoted_node = reported.outvoted_node;
         }
         self.update_outvoted_members(local);
+        self.update_verdict(B::HAS_EXACT_STATE_HASH, local);
+    }
+
+    /// Lifts the verdict as soon as an operator's acceptance is applied, so that the operator's next
+    /// write succeeds.
+    #[inline]
+    pub(crate) fn on_entries_applied<B: Backend>(&mut self, local: &mut LocalNode) {
+        if local.verdict.is_some() || self.undecided_since_ticks.is_some() {
+            self.update_verdict(B::HAS_EXACT_STATE_HASH, local);
+        }
+    }
+
+    fn update_verdict(&mut self, has_exact_state_hash: bool, local: &mut LocalNode) {
+        local.verdict = self.decide_verdict(has_exact_state_hash, local);
+
+        let is_outvoted = local.verdict == Some(Verdict::Outvoted)
+            || self
+                .divergence
+                .as_ref()
+                .is_some_and(|divergence| divergence.is_outvoted);
+        if is_outvoted != local.is_outvoted {
+            local.is_outvoted = is_outvoted;
+            local.report_unusable();
+        }
     }
 
     fn update_members(&mut self, local: &LocalNode) {
@@ -217,10 +261,15 @@ impl DivergenceCheck {
     }
 
     /// Decides which members are outvoted, and updates the divergence that this node reports.
-    fn update_outvoted_members(&mut self, local: &mut LocalNode) {
+    fn update_outvoted_members(&mut self, local: &LocalNode) {
         let mut is_outvoted = false;
         for (member, mut difference) in self.differences().collect::<Vec<_>>() {
-            if self.is_peer_outvoted(member, difference, local) {
+            let agrees = |witness: &PeerComparison| witness.agrees_at_divergence(difference);
+            if self.has_majority_against(member, local, agrees) {
+                // Tell the member at once, because it serves clients until it knows.
+                if difference.outvoted_node.is_none() {
+                    self.report_at_ticks = local.now_ticks;
+                }
                 difference.outvoted_node = Some(member.node.0);
             } else if difference.outvoted_node == Some(member.node.0)
                 && !self.may_agree_with_majority(local)
@@ -246,11 +295,6 @@ impl DivergenceCheck {
             is_outvoted,
             copied_at: (copied_at > 0).then_some(copied_at),
         });
-
-        if is_outvoted != local.is_outvoted {
-            local.is_outvoted = is_outvoted;
-            local.report_unusable();
-        }
     }
 
     fn differences(&self) -> impl Iterator<Item = (MemberId, Difference)> {
@@ -259,12 +303,12 @@ impl DivergenceCheck {
     }
 
     /// Whether a majority of the voters independently agrees with this node, and not with
-    /// `against`.
-    fn is_peer_outvoted(
+    /// `against`. `agrees` tells whether a peer agrees.
+    fn has_majority_against(
         &self,
         against: MemberId,
-        difference: Difference,
         local: &LocalNode,
+        agrees: impl Fn(&PeerComparison) -> bool,
     ) -> bool {
         let against = &self
             .peers
@@ -277,7 +321,7 @@ impl DivergenceCheck {
             agreeing.push(local.me().node);
         }
         for (member, peer) in &self.peers {
-            if peer.comparison.agrees_at_divergence(difference)
+            if agrees(&peer.comparison)
                 && !against.may_have_inherited_difference(peer.comparison.copied_at)
             {
                 agreeing.push(member.node);

@@ -155,6 +155,11 @@ impl PeerComparison {
         };
         self.difference.is_none() && has_compared
     }
+
+    /// Whether this peer has had this node's state at `index` or later, and does not differ now.
+    pub(super) fn has_equal_state_since(&self, index: u64) -> bool {
+        self.difference.is_none() && self.states_equal_at >= index
+    }
 }
 
 /// The indexes that are in both lists, each with the offset between its two hashes.

@@ -107,6 +107,33 @@ impl CheckedCluster {
             })
     }
 
+    /// What the members may not do, after they have waited for a majority.
+    fn consequences(&mut self) -> [Option<Verdict>; 3] {
+        for _ in 0..4 {
+            self.exchange_reports();
+        }
+        self.cluster.nodes.each_ref().map(|local| local.verdict)
+    }
+
+    /// Restarts all members at once. Like real nodes, they remember only their verdicts.
+    fn restart_all(&mut self) {
+        for (check, local) in self.checks.iter_mut().zip(&mut self.cluster.nodes) {
+            local.identity.boot.0 += 1;
+            local.hashes = LocalHashes::default();
+            local.hashes.begin_hash_run(local.applied);
+            *check = DivergenceCheck::default();
+            if let Some(verdict) = local.verdict {
+                check.remember_verdict(verdict, local);
+            }
+        }
+    }
+
+    fn accept_divergence(&mut self) {
+        for local in &mut self.cluster.nodes {
+            local.hashes.divergence_accepted_at = local.applied;
+        }
+    }
+
     fn diverged_entries(&self, at: usize) -> std::ops::RangeInclusive<u64> {
         self.checks[at].divergence().unwrap().entries.clone()
     }
@@ -294,4 +321,75 @@ fn disk_rollback_that_repeats_a_boot_number_is_not_reported_as_divergence() {
     members.scan([8, 8, 8]);
 
     assert_eq!(members.verdicts(), ["equal"; 3]);
+}
+
+#[test]
+fn one_member_with_other_outputs_is_excluded_and_stops_no_writes() {
+    let mut members = CheckedCluster::new();
+    members.apply(1, [1, 2, 1]);
+    assert_eq!(
+        members.consequences(),
+        [None, Some(Verdict::Outvoted), None]
+    );
+
+    members.accept_divergence();
+    assert_eq!(
+        members.consequences(),
+        [None, Some(Verdict::Outvoted), None]
+    );
+}
+
+#[test]
+fn difference_in_an_applications_state_alone_has_no_verdict() {
+    for states in [[7, 7, 9], [7, 8, 9]] {
+        let mut members = CheckedCluster::new();
+        members.scan(states);
+        assert_eq!(members.consequences(), [None; 3]);
+    }
+}
+
+#[test]
+fn acceptance_covers_a_divergence_while_it_lasts_but_no_later_one() {
+    let mut members = CheckedCluster::new();
+    members.apply(1, [1, 2, 3]);
+    assert_eq!(members.consequences(), [Some(Verdict::NoMajority); 3]);
+
+    members.accept_divergence();
+    members.apply(1, [1, 2, 3]);
+    assert_eq!(members.consequences(), [None; 3]);
+
+    members.restart_all();
+    members.scan([7, 7, 7]);
+    members.accept_divergence();
+    members.apply(1, [1, 2, 3]);
+    assert_eq!(members.consequences(), [Some(Verdict::NoMajority); 3]);
+}
+
+#[test]
+fn verdict_outlasts_a_restart_of_all_members_until_a_majority_has_equal_states() {
+    let mut members = CheckedCluster::new();
+    members.apply(10, [1, 2, 3]);
+    members.consequences();
+
+    members.restart_all();
+    members.scan([7, 8, 9]);
+    assert_eq!(members.consequences(), [Some(Verdict::NoMajority); 3]);
+
+    members.restart_all();
+    members.scan([7, 7, 9]);
+    assert_eq!(
+        members.consequences(),
+        [None, None, Some(Verdict::NoMajority)]
+    );
+}
+
+#[test]
+fn voter_that_has_missed_the_output_lets_writes_go_on_once_its_state_is_equal() {
+    let mut members = CheckedCluster::new();
+    members.apply(1, [1, 2, 1]);
+    members.restart(2);
+    assert_eq!(members.consequences()[0], Some(Verdict::NoMajority));
+
+    members.scan([7, 8, 7]);
+    assert_eq!(members.consequences()[0], None);
 }
