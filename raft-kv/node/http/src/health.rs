@@ -334,6 +334,13 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
         return Ok(());
     }
 
+    if site.is_replication_stalled(&state).await {
+        return Err(reason_with_status_advice(
+            site,
+            "the leader's entries reach no quorum",
+        ));
+    }
+
     // Leave out the reason, because it names addresses, and unauthenticated clients may ask.
     let commit = site.check_commit(&state).await;
     commit.map_err(|_| reason_with_status_advice(site, "a test write was not committed"))

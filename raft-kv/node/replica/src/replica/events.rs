@@ -547,6 +547,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     fn bulk_connection_lost(&mut self, peer: NodeId) {
+        self.pings.record_lost_bulk_connection(peer, &self.local);
         if let Some(core) = self.local.raft_mut() {
             health::bulk_connection_lost(core, peer);
         }
