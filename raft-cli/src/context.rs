@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::access::Token;
-use raft_kv_client::advanced;
 use raft_kv_client::api::KeyRange;
+use raft_kv_client::raw;
 use raft_kv_client::{Client, ConnectError, Options};
 use raft_kv_command_line::quoting::quote;
 use tokio::sync::Notify;
@@ -239,10 +239,17 @@ impl Context {
         }
     }
 
-    /// Replaces the client with a new one, which accepts whichever cluster responds first.
+    /// Replaces the client with a new one, which has not chosen a cluster yet.
     pub(crate) fn reconnect(&mut self) -> Outcome {
         self.client = connect(&self.global)?;
         Ok(())
+    }
+
+    /// Fails if the endpoints lead to two clusters. A command needs this only if it begins with the
+    /// statuses of the members.
+    pub(crate) async fn choose_cluster(&self) -> Outcome {
+        let chosen = raw::choose_cluster(&self.client()).await;
+        chosen.map_err(|failure| Failure::unavailable(&failure))
     }
 
     /// Returns a client whose requests time out at the command's deadline.
@@ -270,13 +277,9 @@ impl Context {
 
     /// The environment variables with which another `raft-cli` uses the same cluster.
     pub(crate) fn cluster_env_vars(&self) -> Vec<(&'static str, OsString)> {
-        // Add the discovered addresses, because the members may have changed since this process
-        // started.
-        let mut endpoints = self.global.endpoints.clone();
-        let mut discovered = advanced::known_addresses(&self.client);
-        discovered.retain(|address| !endpoints.contains(address));
-        endpoints.append(&mut discovered);
-
+        // Do not just pass on `--endpoints`: the members may have changed since this process
+        // started, and another cluster may have appeared.
+        let endpoints = raw::endpoints_of_cluster(&self.client);
         let mut variables = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
         if let Some(command) = &self.global.tunnel {
             variables.push(("RAFT_TUNNEL", command.into()));

@@ -1,4 +1,5 @@
-//! Split brain among real nodes: `health` and `status` report it, and the forked node halts.
+//! Split brain among real nodes: `health` and `status` report it, other commands stop, and the
+//! forked node halts.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -104,6 +105,51 @@ async fn health_and_status_fail_if_the_endpoints_belong_to_two_clusters() {
 
     site.assert_split_brain(&[1, 2], "split brain: one cluster answers at");
     site.cli(&[1], "health --wait 1m").assert_exit_code(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_commands_stop_if_the_endpoints_belong_to_two_clusters() {
+    let site = NodeLayout::new();
+    let _first = start_store(site.sole_voter_config(1)).await;
+    let _second = start_store(site.sole_voter_config(2)).await;
+
+    let backup = format!("snapshot save {}", site.dir(4).display());
+    for command in [
+        "get k",
+        "get k --stale",
+        "put k v",
+        "watch k",
+        "lease grant 10s",
+        "leader",
+        "member list",
+        "member remove 3",
+        "check --files",
+        &backup,
+    ] {
+        let result = site.cli(&[1, 2], command);
+        result
+            .assert_fails_with(10)
+            .assert_stderr_has("the endpoints belong to two clusters")
+            .assert_stderr_has("hint: name only members of one cluster");
+    }
+
+    let lock = site.cli(&[1, 2], "lock k -- true");
+    lock.assert_stderr_has("the endpoints belong to two clusters");
+
+    for id in [1, 2] {
+        site.cli(&[id], "get k").assert_exit_code(3);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_endpoint_that_refuses_or_never_responds_stops_no_command() {
+    let site = NodeLayout::new();
+    let _node = start_store(site.sole_voter_config(1)).await;
+    let _frozen = std::net::TcpListener::bind(&site.addresses[&2]).unwrap();
+
+    for command in ["put k v", "get k --stale", "member resume"] {
+        site.cli(&[2, 3, 1], command).assert_exit_code(0);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

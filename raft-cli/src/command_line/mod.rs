@@ -23,7 +23,7 @@ Exit status (0 is success):
   2  wrong usage                     7  outcome unknown; may have been applied
   3  not found                       8  revision no longer available
   4  condition does not hold         9  refused (limit, permission, membership)
-  5  timed out waiting for a lock   10  unhealthy
+  5  timed out waiting for a lock   10  unhealthy, or two clusters answer
 
 Examples:
   raft-cli put greeting 'hello world'

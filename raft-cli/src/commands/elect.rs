@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 
 use clap::Args;
+use raft_kv_client::WatchError;
 use raft_kv_client::api::KeyValue;
-use raft_kv_client::{Cause, WatchError};
 use serde_json::json;
 
 use super::lock::{ExitResult, HoldArgs, LockRequest};
@@ -94,7 +94,7 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
                     // Keep observing during an outage, because the first response has proven the
                     // endpoints right.
                     Err(WatchError::Unavailable(failure))
-                        if failure.cause != Cause::OtherCluster => {}
+                        if !failure.cause.is_cluster_mismatch() => {}
                     Err(WatchError::Compacted { .. }) => {
                         let note = "some leaders may be missing here: the cluster no longer has all changes since the last one";
                         let _ = writeln!(io::stderr(), "note: {note}");

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_api::{NodeStatus, counted};
-use raft_kv_client::EndpointState;
 use raft_kv_client::raw::{self, Overview};
+use raft_kv_client::{Cause, EndpointState, advanced};
 use raft_kv_command_line::advice;
 use raft_node_client::Health;
 use serde_json::json;
@@ -54,7 +54,8 @@ struct HealthReport {
     /// Without `--all`: problems of single members of a cluster that works.
     warnings: Vec<String>,
     hint: Cow<'static, str>,
-    /// Whether a node belongs to another cluster than the first one that the client connected to.
+    /// Whether a node belongs to another cluster than the first one that the client connected to,
+    /// or the client has found a copy.
     has_other_cluster: bool,
 }
 
@@ -160,13 +161,17 @@ async fn check_health(context: &Context, committed: Option<&mut Option<u64>>) ->
     }
 
     let mut statuses = overview.members.iter().map(|member| &member.status);
+    let mismatch =
+        advanced::permanent_failure(&context.client()).filter(Cause::is_cluster_mismatch);
     HealthReport {
         health,
         problems,
         warnings,
-        hint: choose_hint(&overview, has_write_failed),
-        has_other_cluster: statuses
-            .any(|status| matches!(status, Err(EndpointState::OtherCluster))),
+        has_other_cluster: mismatch.is_some()
+            || statuses.any(|status| matches!(status, Err(EndpointState::OtherCluster))),
+        hint: mismatch
+            .and_then(|cause| Failure::unavailable(&cause.into()).hint)
+            .unwrap_or_else(|| choose_hint(&overview, has_write_failed)),
     }
 }
 

@@ -90,6 +90,8 @@ fn print_leader(context: &mut Context, overview: &Overview) -> Outcome {
 
 /// Waits until there is a leader. Returns the status of all members.
 pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failure> {
+    context.choose_cluster().await?;
+
     let mut previous_overview = None;
     loop {
         let overview = fetch_overview(context).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use raft_kv_client::advanced;
 use raft_kv_client::api::{LeaseId, LeaseInfo, Rejection};
-use raft_kv_client::{Cause, Client, Lease, LeaseError, WriteError, WriteRejection};
+use raft_kv_client::{Client, Lease, LeaseError, WriteError, WriteRejection};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -136,7 +136,7 @@ async fn renew_until_ended(
         let ttl = loop {
             match client.keep_alive(id).await {
                 Ok(ttl) => break ttl,
-                Err(LeaseError::Unavailable(failure)) if failure.cause != Cause::OtherCluster => {
+                Err(LeaseError::Unavailable(failure)) if !failure.cause.is_cluster_mismatch() => {
                     sleep(RETRY_INTERVAL).await;
                 }
                 Err(error) => return renewal_failure(id, error),

@@ -19,6 +19,15 @@ pub(crate) const FULL_DISK_HINT: &str = "free space on the disks that `raft-cli 
 const OTHER_CLUSTER_HINT: &str =
     "if the cluster was restored from a backup, start raft-cli again to use the new one";
 
+/// The hint for endpoints of two clusters.
+const TWO_CLUSTERS_HINT: &str = "name only members of one cluster in --endpoints (or RAFT_ENDPOINTS), and start raft-cli again; `raft-cli status` shows which addresses belong together";
+
+/// The hint for endpoints that lead from a copy to its original.
+const COPIED_NODE_HINT: &str = "name only members of the original cluster in --endpoints (or RAFT_ENDPOINTS); to use the copy, make it a new cluster: see \"Rehearse on a copy\" in docs/operations/backups.md";
+
+/// The hint for an endpoint whose node is away from its member address.
+const POSSIBLE_COPY_HINT: &str = "if the node is no copy, add another member to --endpoints (or RAFT_ENDPOINTS); `raft-cli status` lists them";
+
 /// The hint for a TLS mismatch: only one side uses TLS, or one side rejects the other's
 /// certificate.
 const TLS_HINT: &str = "if the cluster uses TLS, give --tls-dir or RAFT_TLS_DIR with the certificate of one of its users; if not, leave them out";
@@ -27,8 +36,16 @@ impl Failure {
     /// Creates the failure for a cluster that did not respond in time, and changed nothing. The
     /// hint depends on the states of the endpoints.
     pub(crate) fn unavailable(failure: &ClientFailure) -> Failure {
-        if let Cause::Rejected(error @ RequestError::Unauthenticated) = &failure.cause {
-            return Failure::rejected(error);
+        let with_hint = |exit, hint| Failure::new(exit, failure.to_string()).hint(hint);
+        match &failure.cause {
+            Cause::Rejected(error @ RequestError::Unauthenticated) => {
+                return Failure::rejected(error);
+            }
+            // Exit as `status` does after a split brain, because a retry does not help.
+            Cause::TwoClusters { .. } => return with_hint(Exit::Unhealthy, TWO_CLUSTERS_HINT),
+            Cause::CopiedNode { .. } => return with_hint(Exit::Unhealthy, COPIED_NODE_HINT),
+            Cause::PossibleCopy { .. } => return with_hint(Exit::Unavailable, POSSIBLE_COPY_HINT),
+            _ => {}
         }
 
         let any_endpoint = |predicate: fn(&EndpointState) -> bool| {
@@ -56,12 +73,12 @@ impl Failure {
             Some(
                 "there is a leader, but it did not answer in time; try again, use a longer --timeout, or check with `raft-cli status` that a quorum is running, and that no data file is corrupt",
             )
-        } else if any_endpoint(rejects_temporarily)
-            && any_endpoint(|state| *state == EndpointState::NotAsked)
-        {
-            // Suggest another member, not recovery: a stale read asks only one node, so the quorum
-            // may be intact.
-            Some("name another member first in --endpoints; `raft-cli status` lists them")
+        } else if any_endpoint(rejects_temporarily) && !any_endpoint(lacks_leader) {
+            // Do not suggest a recovery: only nodes that reject requests have responded, so the
+            // quorum may be intact.
+            Some(
+                "start the other members, or name another member in --endpoints; `raft-cli status` lists them",
+            )
         } else if any_endpoint(has_responded) {
             Some(
                 "start enough members for a quorum and check their network, see `raft-cli status`, which also reports corrupt files; if the quorum is lost permanently, see `raft-kv recover --help`",
@@ -96,6 +113,10 @@ fn knows_leader(state: &EndpointState) -> bool {
         state,
         EndpointState::Leads | EndpointState::Follows(Some(_))
     )
+}
+
+fn lacks_leader(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::Follows(None))
 }
 
 fn is_bootstrapping(state: &EndpointState) -> bool {

@@ -5,8 +5,8 @@ use crate::{Cause, Client};
 
 pub use raft_node_client::machine::Config as MachineConfig;
 
-/// The failure that makes retrying pointless: [`Cause::Refusing`] or [`Cause::OtherCluster`].
-/// Returns `None` if waiting for the cluster may still help.
+/// The failure that makes retrying pointless: [`Cause::Refusing`] or a
+/// [cluster mismatch](Cause::is_cluster_mismatch). Returns `None` if waiting for the cluster may still help.
 pub fn permanent_failure(client: &Client) -> Option<Cause> {
     client.inner.permanent_failure()
 }

@@ -374,7 +374,7 @@ async fn renew_until_dropped(
             Ok(ttl) => !clock.extend_validity(requested_at + ttl_minus_drift_margin(ttl)),
             Err(LeaseError::Ended) => return clock.mark_lost(),
             // Another cluster has replaced the cluster that granted the lease.
-            Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => true,
+            Err(LeaseError::Unavailable(failure)) if failure.cause.is_cluster_mismatch() => true,
             // After these errors, keep renewing until the lease expires: the next renewal may
             // succeed.
             Err(LeaseError::Rejected(_) | LeaseError::Unavailable(_)) => {

@@ -68,6 +68,22 @@ pub fn poll_watch(
     watch.poll_update(context)
 }
 
+/// Waits until the client has chosen its cluster. Call it before acting on a status, because status
+/// requests go to any cluster.
+///
+/// # Errors
+/// If the endpoints lead to two clusters or to a copy, or if none has responded in time.
+pub async fn choose_cluster(client: &Client) -> Result<(), crate::Failure> {
+    client.inner.choose_cluster().await
+}
+
+/// The endpoints for another client of the same cluster: the given ones that are not known to lead
+/// elsewhere, and the other addresses that are connected.
+#[must_use]
+pub fn endpoints_of_cluster(client: &Client) -> Vec<String> {
+    client.inner.endpoints_of_cluster()
+}
+
 /// Like [`Client::overview`], but returns the complete status of each node.
 pub async fn overview(client: &Client) -> Overview {
     client.inner.overview().await

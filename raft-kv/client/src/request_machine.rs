@@ -3,7 +3,7 @@
 use raft_kv_api::{Freshness, Kv, KvReply, KvRequest, LeaseRequest, Query, Transaction};
 use raft_node_client::machine::{self, Extension};
 pub use raft_node_client::machine::{
-    Config, ConnectionId, RequestKey, SendFailure, StreamKey as WatchKey, Time,
+    Config, ConnectionId, NodeProcess, RequestKey, SendFailure, StreamKey as WatchKey, Time,
 };
 
 pub use crate::watch_cursor::{WatchCursor, WatchMessage};

@@ -2,10 +2,12 @@
 
 mod access;
 mod address_changes;
+mod cluster_choice;
 mod follower_reads;
 mod forwarding;
 mod replaced_cluster;
 mod slow_nodes;
+mod unavailable_nodes;
 mod watch;
 mod write;
 
@@ -48,9 +50,15 @@ impl Script {
         Script::with_config(Config::default(), endpoints)
     }
 
+    /// A script whose machine need not choose its cluster first.
     fn with_config(config: Config, endpoints: &[&str]) -> Script {
+        let machine = Machine::new(config, endpoints.iter().map(|&e| e.to_owned()), 42);
+        Script::with_machine(machine.in_cluster(CLUSTER))
+    }
+
+    fn with_machine(machine: Machine) -> Script {
         Script {
-            machine: Machine::new(config, endpoints.iter().map(|&e| e.to_owned()), 42),
+            machine,
             now: ms(1000),
             connects: Vec::new(),
             forwards: Vec::new(),

@@ -9,7 +9,7 @@ use raft_kv_api::MemberAddresses;
 use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
-use raft_net_tcp::Frame;
+use raft_net_tcp::{Frame, Hello};
 use raft_node_machine::EntryReply;
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, OpaqueCommand};
@@ -76,7 +76,7 @@ pub(crate) trait App: Sized {
         &mut self,
         client: usize,
         link: LinkId,
-        cluster: [u8; 16],
+        hello: &Hello,
         sim: &mut SimContext<'_, Self>,
     );
 

@@ -10,7 +10,7 @@ use raft_core::{Index, LogId};
 use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
-use raft_net_tcp::Frame;
+use raft_net_tcp::{Frame, Hello};
 use raft_node_machine::{AnyMachine, StateMachine};
 use raft_node_replica::{Freshness, MemoryBackend, NotApplied, ReadRequest, WriteFailure};
 use raft_node_runtime::StatusInputs;
@@ -292,7 +292,7 @@ impl<W: Workload> App for WorkloadApp<W> {
 
     // These clients have no connections.
 
-    fn on_connected(&mut self, _: usize, _: LinkId, _: [u8; 16], _: &mut SimContext<'_, Self>) {}
+    fn on_connected(&mut self, _: usize, _: LinkId, _: &Hello, _: &mut SimContext<'_, Self>) {}
 
     fn on_disconnected(&mut self, _: usize, _: LinkId, _: &str, _: &mut SimContext<'_, Self>) {}
 

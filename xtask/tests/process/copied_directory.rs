@@ -1,6 +1,7 @@
 //! Copies of data directories run beside their originals. See `docs/reference/addresses.md`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use xtask::local::{Client, Echo, Journal, Node, free_port};
 use xtask::writers::Writers;
@@ -129,12 +130,38 @@ fn copies_with_an_unchanged_configuration_do_not_disturb_the_originals() {
 }
 
 #[test]
+fn a_command_at_a_copy_does_not_reach_the_original() {
+    let mut cluster = started_without_proxies(3);
+    cluster.put("k", "v");
+    let mut copy = CopiedNode::of(&mut cluster, 3);
+    copy.start(&cluster.bootstrap_list());
+    copy.wait_for_log(REJECTED);
+
+    let commands: [&[&str]; 3] = [&["delete", "k"], &["get", "k"], &["member", "remove", "2"]];
+    for command in commands {
+        let error = copy.client().run(command).unwrap().success().unwrap_err();
+        let error = error.to_string();
+        assert!(error.contains("two processes answer as node 3"), "{error}");
+    }
+
+    // Without its original, the copy looks like a node that has moved.
+    cluster.kill(3);
+    cluster.put("other", "v");
+    let client = copy.client().with_timeout(Duration::from_secs(3));
+    wait_for_text("may be a copy", || {
+        let delete = client.run(&["delete", "k"])?;
+        Ok(delete.success().unwrap_err().to_string())
+    });
+    assert_eq!(cluster.get("k"), "v");
+}
+
+#[test]
 fn copies_with_a_history_of_their_own_do_not_halt_the_originals() {
     let mut cluster = started(3);
     let mut copies = [1, 2, 3].map(|id| CopiedNode::of(&mut cluster, id));
     let [one, two, three] = copies.each_ref().map(|copy| copy.address.clone());
 
-    // The originals are down during this write, because the copies send their clients to them.
+    // The originals are down during this write, because a client that reaches both would stop.
     for id in cluster.ids() {
         cluster.stop(id);
     }

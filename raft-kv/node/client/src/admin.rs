@@ -94,6 +94,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         make_submission: &(dyn Fn(String) -> Submission<P, X::Read> + Sync),
     ) -> Result<(String, Reply<P>), AdminError<P::Error>> {
         let deadline = self.deadline();
+        // This also connects to all endpoints at once, so that the live ones are asked first below.
+        let chosen = self.until(deadline).choose_cluster().await;
+        chosen.map_err(AdminError::NotApplied)?;
+
         let mut reports: Vec<EndpointReport<P::Error>> = Vec::new();
         let mut leader_hint = None;
         let mut status_timeout = STATUS_TIMEOUT;
@@ -185,14 +189,28 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             let _ = timeout_at(deadline, sleep(RETRY_DELAY)).await;
         }
 
+        Err(self.no_leader_error(reports))
+    }
+
+    /// The error after a search for the leader has failed. `reports` are the nodes' last responses.
+    fn no_leader_error(&self, mut reports: Vec<EndpointReport<P::Error>>) -> AdminError<P::Error> {
         if self.are_credentials_rejected() {
-            return Err(AdminError::Rejected(RequestError::Unauthenticated));
+            return AdminError::Rejected(RequestError::Unauthenticated);
         }
-        let cause = self.permanent_failure().unwrap_or(Cause::Deadline);
-        Err(AdminError::NotApplied(Failure {
-            cause,
+
+        // A status does not say why a node rejects all requests, but the machine has asked.
+        for known in self.deadline_failure().endpoints {
+            if matches!(known.state, EndpointState::Error(RequestError::NotNow(_)))
+                && let Some(report) = reports.iter_mut().find(|r| r.address == known.address)
+            {
+                report.state = known.state;
+            }
+        }
+
+        AdminError::NotApplied(Failure {
+            cause: self.permanent_failure().unwrap_or(Cause::Deadline),
             endpoints: reports,
-        }))
+        })
     }
 
     /// Sends a request once to the presumed leader. `Ok(Err(_))` means that another attempt may

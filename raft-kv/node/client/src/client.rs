@@ -317,6 +317,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             None => transport,
         };
 
+        let mut machine = Machine::new(options.machine.clone(), endpoints.iter().cloned(), seed);
+        if let Some(node) = &local_node {
+            let cluster = endpoints.first().and_then(|own| node.cluster_id_at(own));
+            machine = machine.in_cluster(cluster.unwrap_or_default());
+        }
+
         let connector = Connector {
             timeout: options.connect_timeout,
             pings_rarely: options.machine.connects_on_demand,
@@ -324,7 +330,6 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             hello,
             local_node,
         };
-        let machine = machine::Machine::new(options.machine, endpoints.iter().cloned(), seed);
         let inner = ClientInner {
             io: ClientIo::start(machine, connector),
             permits: Semaphore::new(permits),
@@ -373,7 +378,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     /// The permanent failure that makes waiting for the cluster pointless: [`Cause::Refusing`],
-    /// [`Cause::OtherCluster`] or [`Cause::Closed`]. None if waiting may help.
+    /// a [cluster mismatch](Cause::is_cluster_mismatch) or [`Cause::Closed`]. None if waiting may
+    /// help.
     pub fn permanent_failure(&self) -> Option<Cause<P::Error>> {
         self.inner.io.permanent_failure()
     }
@@ -401,6 +407,24 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub fn known_addresses(&self) -> Vec<String> {
         let known = self.inner.io.addresses();
         known.unwrap_or_else(|_| self.inner.endpoints.clone())
+    }
+
+    /// See [`Machine::endpoints_of_cluster`].
+    pub fn endpoints_of_cluster(&self) -> Vec<String> {
+        let known = self.inner.io.endpoints_of_cluster();
+        known.unwrap_or_else(|_| self.inner.endpoints.clone())
+    }
+
+    /// Waits until the client has chosen its cluster, or has found that no endpoint belongs to one.
+    /// All requests but status requests do that by themselves. Call it before acting on a status.
+    ///
+    /// # Errors
+    /// If the endpoints lead to two clusters or to a copy, or if none has responded in time.
+    pub async fn choose_cluster(&self) -> Result<(), Failure<P::Error>> {
+        match self.submit(Submission::ChooseCluster).await {
+            RequestOutcome::Replied { .. } => Ok(()),
+            RequestOutcome::NotApplied(failure) | RequestOutcome::Unknown(failure) => Err(failure),
+        }
     }
 
     /// Ends the session of this client, unless it has open requests. This is optional: the cluster

@@ -39,6 +39,41 @@ pub enum Cause<E: AppError = Never> {
     /// create another client, and read again.
     #[error("another cluster runs at the endpoints now")]
     OtherCluster,
+    /// The endpoints belong to two clusters, so this client uses neither. Create another client
+    /// with the endpoints of one cluster.
+    #[error(
+        "the endpoints belong to two clusters: one answers at {}, and another at {}",
+        addresses[0], addresses[1]
+    )]
+    TwoClusters {
+        /// An address of each cluster.
+        addresses: [Box<str>; 2],
+    },
+    /// The endpoints lead to a node and to a copy of it, so this client uses neither. Create
+    /// another client whose endpoints do not include the copy.
+    #[error(
+        "two processes answer as node {node}, at {} and at {}, so one of them runs on a copy of the other's data directory",
+        addresses[0], addresses[1]
+    )]
+    CopiedNode {
+        /// The id of the node.
+        node: u64,
+        /// The addresses of the two processes.
+        addresses: [Box<str>; 2],
+    },
+    /// The deadline has passed while the only node at the endpoints may be a copy, or a node that
+    /// has moved. The client does not use the members that it names, unless their leader knows it.
+    #[error(
+        "node {node} at {endpoint} may be a copy, because it does not answer at its member address {member_address}, and is not in contact with the leader of the other members"
+    )]
+    PossibleCopy {
+        /// The id of the node.
+        node: u64,
+        /// The endpoint at which the node responds.
+        endpoint: Box<str>,
+        /// The address of the node in its membership.
+        member_address: Box<str>,
+    },
     /// This client has too many open requests. The request was not sent.
     #[error("too many requests are waiting in this client; wait until some have finished")]
     Busy,
@@ -60,6 +95,16 @@ pub enum Cause<E: AppError = Never> {
     /// The client is closed, or its runtime has ended.
     #[error("the client is closed")]
     Closed,
+}
+
+impl<E: AppError> Cause<E> {
+    /// Whether the client has found another cluster or a copy, and so has stopped for good.
+    pub fn is_cluster_mismatch(&self) -> bool {
+        matches!(
+            self,
+            Self::OtherCluster | Self::TwoClusters { .. } | Self::CopiedNode { .. }
+        )
+    }
 }
 
 /// The state of an endpoint, as this client knows it.
@@ -100,9 +145,17 @@ pub enum EndpointState<E: AppError = Never> {
     Error(RequestError<E>),
     /// The node belongs to another cluster than the first endpoint that responded.
     OtherCluster,
+    /// Another process responds as the same member, so the node probably runs on a copy of that
+    /// member's data directory.
+    DuplicateProcess,
 }
 
 impl<E: AppError> EndpointState<E> {
+    /// Whether the node has said that it belongs to no cluster yet.
+    pub(crate) fn is_forming(&self) -> bool {
+        matches!(self, Self::Error(RequestError::NotFormed(_)))
+    }
+
     /// Whether the node has said that it knows no leader.
     pub(crate) fn lacks_leader(&self) -> bool {
         matches!(
@@ -159,6 +212,9 @@ impl<E: AppError> fmt::Display for EndpointState<E> {
             EndpointState::Leads => f.write_str("is the leader, but has not answered"),
             EndpointState::Error(error) => write!(f, "{error}"),
             EndpointState::OtherCluster => f.write_str("belongs to another cluster"),
+            EndpointState::DuplicateProcess => {
+                f.write_str("another process answers as the same node, so this one may be a copy")
+            }
         }
     }
 }
@@ -169,7 +225,13 @@ impl<E: AppError> fmt::Display for Failure<E> {
         // For these causes, the state of the endpoints does not matter.
         if matches!(
             self.cause,
-            Cause::Rejected(_) | Cause::Endpoint(_) | Cause::Busy | Cause::Closed
+            Cause::Rejected(_)
+                | Cause::Endpoint(_)
+                | Cause::Busy
+                | Cause::Closed
+                | Cause::TwoClusters { .. }
+                | Cause::CopiedNode { .. }
+                | Cause::PossibleCopy { .. }
         ) {
             return Ok(());
         }

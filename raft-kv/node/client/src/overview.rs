@@ -402,9 +402,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Finds the leader and its address.
+    /// Finds the leader and its address. None if there is none, or if the endpoints lead to two
+    /// clusters.
     pub async fn leader(&self) -> Option<LeaderHint> {
-        let overview = self.overview().await;
+        let client = self.until(self.deadline());
+        client.choose_cluster().await.ok()?;
+        let overview = client.overview().await;
         let status = overview.leader()?;
         let member = overview
             .members

@@ -144,7 +144,8 @@
 //! The address is the advertised one, or else the one on which the node listens. If its host is
 //! `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. The reader never
 //! dials this address. It uses it to report a node that has moved, and for its saved DNS answers.
-//! The process id tells a node from a copy of its data directory.
+//! The process id tells a node from a copy of its data directory. Clients read it too, so the code is
+//! in `raft-kv/node/protocol/src/release.rs`.
 //!
 //! A restored cluster retires its predecessor in the handshake too. It connects as a client, with
 //! the id of the old cluster and the blob `retire`. It rejects old nodes with application code 6.

@@ -8,7 +8,7 @@ use raft_core::{Index, LogId};
 use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
 use raft_log_sim::SimDisk;
-use raft_net_tcp::Frame;
+use raft_net_tcp::{Frame, Hello};
 use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, DatabaseHost};
 use raft_node_machine::EntryReply;
 use raft_node_protocol::wire::encode_command;
@@ -395,7 +395,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
     // These clients have no connections.
 
-    fn on_connected(&mut self, _: usize, _: LinkId, _: [u8; 16], _: &mut SimContext<'_, Self>) {}
+    fn on_connected(&mut self, _: usize, _: LinkId, _: &Hello, _: &mut SimContext<'_, Self>) {}
 
     fn on_disconnected(&mut self, _: usize, _: LinkId, _: &str, _: &mut SimContext<'_, Self>) {}
 

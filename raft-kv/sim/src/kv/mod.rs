@@ -34,7 +34,7 @@ use raft_kv_files::StoreBackend;
 use raft_kv_files::history::Archive;
 use raft_kv_state::{Settings, Store};
 use raft_log_sim::SimDisk;
-use raft_net_tcp::Frame;
+use raft_net_tcp::{Frame, Hello};
 use raft_node_machine::{EntryReply, SessionSettings, Sessions};
 use raft_node_replica::{NotApplied, WriteFailure};
 use raft_node_runtime::{ReadWaiter, Responder, StatusInputs, WriteWaiter, status_of_node};
@@ -230,11 +230,11 @@ impl App for Kv {
         &mut self,
         client: usize,
         link: LinkId,
-        cluster: [u8; 16],
+        hello: &Hello,
         sim: &mut SimContext<'_, Self>,
     ) {
         self.with_client(client, sim, |client, now| {
-            client.connected(now, link, cluster);
+            client.connected(now, link, hello);
         });
     }
 

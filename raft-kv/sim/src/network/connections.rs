@@ -385,8 +385,7 @@ impl<A: App> World<A> {
                 }
             }
             (Side::Dialer, Endpoint::Client(client)) => {
-                let cluster = hello.identity.cluster;
-                self.with_app(|app, sim| app.on_connected(client, id, cluster, sim))?;
+                self.with_app(|app, sim| app.on_connected(client, id, hello, sim))?;
             }
             (Side::Dialer, Endpoint::ForeignProcess) => {
                 return Err(Violation {

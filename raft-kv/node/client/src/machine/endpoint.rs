@@ -5,13 +5,18 @@
 //! removed when their connection ends. But until a node has sent the members, every address that
 //! was reached counts as a member's, because it may be the only way to the cluster.
 
-use raft_node_protocol::{AppError, MemberAddresses};
+use std::time::Duration;
 
-use super::{ConnectionId, RequestKey, Time};
+use raft_node_protocol::{AppError, MemberAddresses, RequestError};
+
+use super::{ConnectionId, NodeProcess, RequestKey, Time};
 use crate::failure::{EndpointReport, EndpointState};
 
 /// The maximum length of a member's address, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
+
+/// How long the client remembers that a node could not serve a request.
+pub(super) const UNAVAILABILITY_MEMORY: Duration = Duration::from_secs(5);
 
 /// The position of an endpoint in the list. A new endpoint may reuse the position of a removed one.
 pub(super) type EndpointIndex = usize;
@@ -41,11 +46,15 @@ pub(super) enum Route {
 pub(super) struct Endpoint<E: AppError> {
     pub(super) address: String,
     /// Whether the caller gave the address when it created the machine.
-    is_configured: bool,
+    pub(super) is_configured: bool,
     /// Whether this is the address of a current member.
     pub(super) is_member: bool,
     pub(super) link: LinkState,
     pub(super) route: Route,
+    /// The process that the open connection leads to, if its handshake has said so.
+    pub(super) process: Option<NodeProcess>,
+    /// The machine's last id when the connection opened. Requests with higher ids were sent later.
+    pub(super) connected_at_id: u64,
     /// When the last direct connection ended.
     pub(super) direct_route_lost_at: Option<Time>,
     /// Since when the connected node has failed to show that it is in contact with the rest of the
@@ -56,6 +65,11 @@ pub(super) struct Endpoint<E: AppError> {
     /// How many times in a row the client has disconnected because that node was cut off.
     pub(super) cut_off_disconnects: u32,
     pub(super) state: EndpointState<E>,
+    /// When and why the connected node last could not serve a request, unless it has served one
+    /// since. `state` would lose the reason, because such a node still responds to status requests.
+    pub(super) unavailability: Option<(Time, RequestError<E>)>,
+    /// The earliest time to ask the node whether it rejects requests.
+    pub(super) ask_for_reason_at: Time,
     /// The request id of the open status request, if there is one.
     pub(super) probe_id: Option<u64>,
     /// The number of requests in flight, without status requests.
@@ -100,11 +114,15 @@ impl<E: AppError> Endpoint<E> {
             is_member: false,
             link: LinkState::Down,
             route: Route::Unknown,
+            process: None,
+            connected_at_id: 0,
             direct_route_lost_at: None,
             cut_off_since: None,
             cut_off_node: None,
             cut_off_disconnects: 0,
             state: EndpointState::NotAsked,
+            unavailability: None,
+            ask_for_reason_at: Time::ZERO,
             probe_id: None,
             in_flight: 0,
             reconnect_at: None,
@@ -128,6 +146,17 @@ impl<E: AppError> Endpoint<E> {
             LinkState::Up(connection) => Some(connection),
             LinkState::Down | LinkState::Connecting(_) => None,
         }
+    }
+
+    /// The error with which the node has recently said that it cannot serve requests.
+    pub(super) fn recent_unavailability(&self, now: Time) -> Option<&RequestError<E>> {
+        let (since, error) = self.unavailability.as_ref()?;
+        (now < *since + UNAVAILABILITY_MEMORY).then_some(error)
+    }
+
+    /// Whether the node is connected, and is not known to reject requests.
+    pub(super) fn may_serve(&self, now: Time) -> bool {
+        self.connection().is_some() && self.recent_unavailability(now).is_none()
     }
 
     /// Whether the request to start a stream still waits in the node's queue.
@@ -297,19 +326,25 @@ impl<E: AppError> Endpoints<E> {
         self.iter().any(|endpoint| endpoint.connection().is_some())
     }
 
+    /// Lets the next round-robin selection begin with this endpoint.
+    pub(super) fn begin_round_robin_at(&mut self, index: EndpointIndex) {
+        self.round_robin_index = index + self.slots.len() - 1;
+        self.round_robin_index %= self.slots.len();
+    }
+
     /// The next connected endpoint, in round-robin order.
     pub(super) fn next_connected(&mut self) -> Option<EndpointIndex> {
         self.next_connected_except(None)
     }
 
-    /// Like [`next_connected`](Self::next_connected), but avoids nodes that know no leader. It
-    /// prefers the given endpoints, because the other members may be far away.
-    pub(super) fn next_preferred(&mut self) -> Option<EndpointIndex> {
-        let works = |endpoint: &Endpoint<E>| {
-            endpoint.connection().is_some() && !endpoint.state.lacks_leader()
-        };
+    /// Like [`next_connected`](Self::next_connected), but avoids nodes that know no leader or
+    /// reject requests. It prefers the given endpoints, because the other members may be far away.
+    pub(super) fn next_preferred(&mut self, now: Time) -> Option<EndpointIndex> {
+        let works =
+            |endpoint: &Endpoint<E>| endpoint.may_serve(now) && !endpoint.state.lacks_leader();
         self.next_matching(|_, endpoint| works(endpoint) && endpoint.is_configured)
             .or_else(|| self.next_matching(|_, endpoint| works(endpoint)))
+            .or_else(|| self.next_matching(|_, endpoint| endpoint.may_serve(now)))
             .or_else(|| self.next_connected())
     }
 
@@ -345,12 +380,25 @@ impl<E: AppError> Endpoints<E> {
         Some(index)
     }
 
-    pub(super) fn report(&self) -> Vec<EndpointReport<E>> {
+    pub(super) fn report(&self, now: Time) -> Vec<EndpointReport<E>> {
         let report = |endpoint: &Endpoint<E>| EndpointReport {
             address: endpoint.address.clone(),
-            state: endpoint.state.clone(),
+            state: match endpoint.recent_unavailability(now) {
+                Some(error) => EndpointState::Error(error.clone()),
+                None => endpoint.state.clone(),
+            },
         };
         self.iter().map(report).collect()
+    }
+
+    /// The given addresses that are not known to lead elsewhere, and the other connected ones.
+    pub(super) fn addresses_in_cluster(&self) -> Vec<String> {
+        let is_in_cluster = |endpoint: &&Endpoint<E>| match endpoint.state {
+            EndpointState::OtherCluster | EndpointState::DuplicateProcess => false,
+            _ => endpoint.is_configured || endpoint.connection().is_some(),
+        };
+        let endpoints = self.iter().filter(is_in_cluster);
+        endpoints.map(|endpoint| endpoint.address.clone()).collect()
     }
 
     /// All addresses: first the connected ones, then the other members, then the other given ones.

@@ -23,7 +23,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Submission::Read { read, stale: false } = submission else {
             return None;
         };
-        if read.needs_leader() {
+        if read.needs_leader() || self.is_choosing(now) {
             return None;
         }
 

@@ -21,6 +21,9 @@ pub enum Submission<P: Protocol, R = Never> {
     Write(P::Operation),
     /// End the session of the machine, unless it has open requests.
     EndSession,
+    /// Wait until the machine has chosen its cluster, or has found none to choose, as all requests
+    /// but status requests do. The reply is [`Reply::Confirmed`], with an empty header.
+    ChooseCluster,
     /// Ask the leader to confirm that a majority still follows it.
     Confirm,
     /// Ask the leader to commit a command that changes nothing. It needs no session, and is
@@ -80,9 +83,14 @@ impl<P: Protocol, R: Read<P>> Submission<P, R> {
             Submission::Write(_)
             | Submission::EndSession
             | Submission::Read { .. }
+            | Submission::ChooseCluster
             | Submission::Confirm
             | Submission::TestWrite => None,
         }
+    }
+
+    pub(super) fn is_status(&self) -> bool {
+        matches!(self, Submission::Status { .. })
     }
 
     /// Whether the request is sent ahead of all other queued requests.

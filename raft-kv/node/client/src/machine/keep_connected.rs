@@ -6,7 +6,7 @@
 //!
 //! A node sends the addresses of all members when a connection opens, and again when the membership
 //! changes. So the client also follows a cluster whose members move to new addresses, one after the
-//! other. It uses the newest membership only, and stays with the first cluster that it reached.
+//! other. It uses the newest membership only, and stays with the cluster that it has chosen.
 
 use raft_node_protocol::{Protocol, Reply, Response};
 
@@ -102,6 +102,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                     |other, endpoint: &Endpoint<_>| other != index && !endpoint.is_wanted();
                 self.close_unused_connections(now, is_removed);
             }
+            self.check_duplicates_after_choice(now);
             // A node also sends the addresses when it learns of a leader. If a status request is
             // open, its response follows this message, and so is new enough.
             let endpoint = self.endpoints.get(index);

@@ -2,6 +2,7 @@
 
 use raft_node_protocol::{LeaderHint, NodeStatus, Protocol, Request};
 
+use super::cluster_choice::Step;
 use super::endpoint::{EndpointIndex, LinkState, Route};
 use super::session::Session;
 use super::{
@@ -17,10 +18,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let has_pending = self.has_requests_queued_for_leader() || self.in_flight > 0;
         let is_leader_suspect = self.leader_suspect_at().is_some_and(|at| now >= at);
         (has_pending && (self.leader.is_none() || is_leader_suspect))
-            // Stale reads and streams can use any node, so they need discovery only without a
-            // connection.
+            // Stale reads and streams can use any node, so they need discovery only if none serves.
             || ((!self.stale_reads.is_empty() || self.streams.has_streams_to_start())
-                && !self.endpoints.is_any_connected())
+                && !self.endpoints.iter().any(|endpoint| endpoint.may_serve(now)))
+            || self.needs_statuses_for_choice()
     }
 
     /// The time at which a silent leader becomes suspect, so that the other endpoints are asked
@@ -84,6 +85,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             address,
             cluster,
         });
+        self.record_step(self.now, index, Step::Dialed);
     }
 
     /// Asks a connected endpoint for its status, unless such a request is open.
@@ -109,8 +111,23 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
+    /// Like [`probe_status`](Self::probe_status), for a caller that repeats it after each input. A
+    /// request that cannot be sent is such an input, and starts the backoff.
+    pub(super) fn probe_unless_backing_off(&mut self, now: Time, index: EndpointIndex) {
+        if now >= self.leader_backoff_until {
+            self.probe_status(now, index);
+        }
+    }
+
     /// Sends a request that is for one endpoint only. Connects first if needed.
     pub(super) fn send_to_endpoint(&mut self, now: Time, index: EndpointIndex, key: RequestKey) {
+        let open = self.requests.get(&key);
+        if open.is_some_and(|open| !open.submission.is_status()) && self.is_choosing(now) {
+            self.held_requests.insert(key);
+            self.endpoints.remove_unused(index);
+            return;
+        }
+
         let Some(endpoint) = self.endpoints.get_mut(index) else {
             return;
         };
@@ -165,6 +182,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     ) {
         // A status reply shows that the node accepts this user.
         self.denied_probes = 0;
+        self.record_status(now, index, status);
 
         let is_leader = status.is_leader();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
@@ -192,9 +210,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
         } else if !is_leader {
             self.unset_leader(index);
+            self.ask_for_reason(now, index, status);
         }
 
-        if self.needs_leader_discovery(now) {
+        // A node that rejects requests may announce no addresses, so its status is the only way to
+        // the other members.
+        let endpoint = self.endpoints.get(index);
+        let is_unavailable = endpoint.is_some_and(|e| e.recent_unavailability(now).is_some());
+        if is_unavailable || self.needs_leader_discovery(now) {
             self.follow_leader_hint(index, status.leader.as_ref());
             // Connect to the members of the newest membership in the node's log. A restarted node
             // that cannot reach the others does not know which membership is committed.
@@ -221,7 +244,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Connects to an address that a node has named, unless it is known.
-    fn connect_if_new(&mut self, address: &str) {
+    pub(super) fn connect_if_new(&mut self, address: &str) {
         if self.endpoints.is_new_address(address) {
             let index = self.endpoints.find_or_insert(address);
             self.connect(index);
@@ -281,6 +304,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         connection: ConnectionId,
         state: EndpointState<P::Error>,
     ) {
+        let step = match state {
+            EndpointState::OtherCluster => Step::OtherCluster,
+            _ => Step::Failed,
+        };
+        self.record_step(now, index, step);
+
         let mut waiting = Vec::new();
         let mut was_up = false;
         if let Some(endpoint) = self.endpoints.get_mut(index) {
@@ -289,7 +318,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 endpoint.direct_route_lost_at = Some(now);
             }
             endpoint.link = LinkState::Down;
+            endpoint.process = None;
             endpoint.state = state.clone();
+            endpoint.unavailability = None;
+            endpoint.ask_for_reason_at = Time::ZERO;
             endpoint.silent_since = None;
             endpoint.cut_off_since = None;
             waiting = std::mem::take(&mut endpoint.requests_awaiting_connection);
@@ -333,7 +365,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     fn on_attempt_lost(&mut self, id: u64) -> Option<RequestKey> {
         let attempt = self.drop_attempt(id)?;
         match attempt.purpose {
-            AttemptPurpose::Probe | AttemptPurpose::CloseStream => None,
+            AttemptPurpose::Probe | AttemptPurpose::AskForReason | AttemptPurpose::CloseStream => {
+                None
+            }
             AttemptPurpose::Stream(key) => {
                 self.restart_stream(key);
                 None

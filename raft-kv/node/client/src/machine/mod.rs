@@ -11,6 +11,8 @@
 //! [`next_deadline`](Machine::next_deadline) at the latest.
 //!
 //! - Every request ends exactly once, at its deadline at the latest.
+//! - Only status requests are sent until the machine has compared its endpoints. It stops if they
+//!   belong to two clusters, or lead from a copy to its original. Otherwise it keeps that cluster.
 //! - While the leader is unknown, requests wait and the machine asks all endpoints who leads, with
 //!   backoff. It also asks a node at once when that node signals a new leader. It never tries
 //!   writes on nodes that do not lead.
@@ -27,7 +29,9 @@
 //!   needs no new connection. The nodes send the addresses of the members when they change.
 
 mod backoff;
+mod cluster_choice;
 mod config;
+mod duplicate_processes;
 mod endpoint;
 mod follower_reads;
 mod forwarding;
@@ -40,6 +44,7 @@ mod responses;
 mod send;
 mod session;
 mod streams;
+mod unavailable_nodes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -48,8 +53,10 @@ use fastrand::Rng;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
+use self::cluster_choice::{Choice, Step};
 pub(crate) use self::config::DURATION_MAX;
 pub use self::config::{Config, ReadFrom};
+pub use self::duplicate_processes::NodeProcess;
 use self::endpoint::{Endpoint, EndpointIndex, Endpoints, LinkState, Route};
 pub use self::inputs_outputs::{
     ConnectionId, Output, RequestKey, RequestOutcome, SendFailure, Submission,
@@ -72,6 +79,8 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     endpoints: Endpoints<P::Error>,
     /// The id of the first cluster that responded; zeros until then.
     cluster_id: [u8; 16],
+    /// Whether the client may use that cluster.
+    choice: Choice<P::Error>,
     /// Whether any node has ever accepted a connection.
     was_connected: bool,
     /// Since when only nodes of other clusters have responded.
@@ -89,6 +98,8 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     urgent_reads: BTreeSet<RequestKey>,
     reads: BTreeSet<RequestKey>,
     stale_reads: BTreeSet<RequestKey>,
+    /// The requests that wait for the choice of the cluster, and have no other queue.
+    held_requests: BTreeSet<RequestKey>,
     /// The attempts in flight, by request id.
     attempts: BTreeMap<u64, Attempt>,
     /// The last id that was allocated. Requests, attempts, streams and connections share one
@@ -166,6 +177,8 @@ enum AttemptPurpose {
     Request(RequestKey),
     RegisterSession,
     Probe,
+    /// Asks a node without a leader whether it rejects requests, and why.
+    AskForReason,
     Stream(StreamKey),
     /// Waits for the confirmation that a stream has ended.
     CloseStream,
@@ -193,6 +206,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             rng: Rng::with_seed(seed),
             endpoints: Endpoints::new(endpoints),
             cluster_id: [0; 16],
+            choice: Choice::NotBegun,
             was_connected: false,
             only_other_clusters_since: None,
             credentials_rejected_since: None,
@@ -203,6 +217,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             urgent_reads: BTreeSet::new(),
             reads: BTreeSet::new(),
             stale_reads: BTreeSet::new(),
+            held_requests: BTreeSet::new(),
             attempts: BTreeMap::new(),
             last_id: 0,
             session: Session::None,
@@ -232,6 +247,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             AttemptPurpose::Request(key) => Some(key),
             AttemptPurpose::RegisterSession
             | AttemptPurpose::Probe
+            | AttemptPurpose::AskForReason
             | AttemptPurpose::Stream(_)
             | AttemptPurpose::CloseStream => None,
         }
@@ -245,6 +261,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         submission: Submission<P, X::Read>,
         deadline: Time,
     ) -> RequestKey {
+        self.now = now;
         let key = RequestKey(self.next_id());
         if self.requests.len() >= self.config.requests_max {
             let failure = Failure {
@@ -254,6 +271,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let outcome = RequestOutcome::NotApplied(failure);
             self.outputs.push_back(Output::Complete { key, outcome });
             return key;
+        }
+
+        // `EndSession` needs no cluster unless a write has chosen one before.
+        if !submission.is_status() && !matches!(submission, Submission::EndSession) {
+            self.begin_choice(now, deadline.saturating_sub(now));
         }
 
         // A request that has already expired must not be sent.
@@ -309,6 +331,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             | Submission::EndSession
             | Submission::Read { .. }
             | Submission::Confirm
+            | Submission::ChooseCluster
             | Submission::TestWrite => {
                 self.requests.insert(key, open);
                 match to_follower {
@@ -331,6 +354,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
+        self.now = now;
         // Record the connection even if it leads to another cluster: it shows that the TLS settings
         // work.
         self.was_connected = true;
@@ -342,8 +366,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         let mut waiting = Vec::new();
+        self.record_step(now, index, Step::Connected);
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.link = LinkState::Up(connection);
+            endpoint.connected_at_id = self.last_id;
             if endpoint.route != Route::Forwarded {
                 endpoint.route = Route::Direct;
             }
@@ -360,6 +386,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.send_to_endpoint(now, index, key);
         }
 
+        self.check_duplicates_after_choice(now);
         self.forward_pending_connections();
         // Ask the newly connected node who leads, if the client is looking for the leader.
         if self.needs_leader_discovery(now) {
@@ -401,7 +428,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     pub fn deadline_failure(&self) -> Failure<P::Error> {
         Failure {
             cause: Cause::Deadline,
-            endpoints: self.endpoints.report(),
+            endpoints: self.endpoints.report(self.now),
         }
     }
 
@@ -517,6 +544,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.streams.next_deadline(now),
             self.next_stream_check(),
             self.next_reconnect_at(),
+            self.next_choice_deadline(now),
         ];
         other_deadlines
             .into_iter()
@@ -533,13 +561,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// All known endpoints, each with its last known state.
     pub fn endpoints(&self) -> Vec<EndpointReport<P::Error>> {
-        self.endpoints.report()
+        self.endpoints.report(self.now)
     }
 
     /// All known addresses: first the connected ones, then the other members, then the other ones
     /// that the machine was created with.
     pub fn addresses(&self) -> Vec<String> {
         self.endpoints.addresses()
+    }
+
+    /// The endpoints for another client of the same cluster: the given ones that are not known to
+    /// lead elsewhere, and the other addresses that are connected.
+    pub fn endpoints_of_cluster(&self) -> Vec<String> {
+        self.endpoints.addresses_in_cluster()
     }
 
     /// Ends all requests and streams, because the I/O layer stops.
@@ -565,9 +599,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.fire_request_timers(now);
 
         self.discover_leader_if_due(now);
+        self.advance_choice(now);
         self.check_streams(now);
-        self.send_queued_requests(now);
-        self.send_stream_requests(now);
+        if !self.is_choosing(now) {
+            self.send_queued_requests(now);
+            self.send_stream_requests(now);
+        }
         self.keep_connected(now);
     }
 
@@ -604,6 +641,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     fn deadline_cause(&self, key: RequestKey) -> Cause<P::Error> {
         let open = self.requests.get(&key);
+        let is_status = open.is_some_and(|open| open.submission.is_status());
+        if !is_status && let Some(cause) = self.possible_copy_failure() {
+            return cause;
+        }
+
         match open.and_then(|open| open.submission.address()) {
             // For a request to one endpoint, report that endpoint's state instead of "deadline
             // passed".
@@ -668,6 +710,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Submission::Read { .. } | Submission::Confirm | Submission::TestWrite => {
                 self.reads.insert(key)
             }
+            Submission::ChooseCluster => self.held_requests.insert(key),
             // `send_to_endpoint` sends the requests for one endpoint, so they have no queue.
             Submission::ReadNode { .. }
             | Submission::Status { .. }
@@ -684,7 +727,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         let failure = Failure {
             cause,
-            endpoints: self.endpoints.report(),
+            endpoints: self.endpoints.report(self.now),
         };
         let outcome = if open.maybe_applied {
             RequestOutcome::Unknown(failure)
@@ -711,6 +754,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             &mut self.urgent_reads,
             &mut self.reads,
             &mut self.stale_reads,
+            &mut self.held_requests,
         ] {
             queue.remove(&key);
         }

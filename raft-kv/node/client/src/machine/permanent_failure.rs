@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raft_node_protocol::{Protocol, RequestError};
 
+use super::cluster_choice::Choice;
 use super::{Extension, Machine, RequestKey, Time};
 use crate::failure::{Cause, EndpointState};
 
@@ -28,7 +29,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     fn permanent_failure_at(&self, now: Time) -> Option<Cause<P::Error>> {
-        if self.is_refused_by_all_nodes() {
+        if let Choice::Failed(cause) = &self.choice {
+            Some(cause.clone())
+        } else if self.is_refused_by_all_nodes() {
             Some(Cause::Refusing)
         } else if self.is_cluster_replaced(now) {
             Some(Cause::OtherCluster)

@@ -3,6 +3,7 @@
 use raft_node_protocol::wire::UNSOLICITED_REQUEST_ID;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, Response, SessionReply};
 
+use super::cluster_choice::Step;
 use super::endpoint::{Endpoint, EndpointIndex};
 use super::read_and_stream_traits::Read;
 use super::session::{OpenSession, Session};
@@ -24,6 +25,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         request_id: u64,
         response: Response<P>,
     ) {
+        self.now = now;
         let index = self.endpoints.by_connection(connection);
         let mut endpoint = index.and_then(|index| self.endpoints.get_mut(index));
         if let Some(endpoint) = &mut endpoint {
@@ -36,6 +38,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         // Record that the node is responsive, even if the attempt has already ended.
         if let Some(endpoint) = endpoint {
             endpoint.silent_since = None;
+            if endpoint.unavailability.is_some()
+                && matches!(
+                    response.body,
+                    Ok(Reply::App(_) | Reply::Command(_) | Reply::Confirmed)
+                )
+            {
+                endpoint.unavailability = None;
+            }
             if request_id > endpoint.newest_served_id {
                 endpoint.newest_served_id = request_id;
                 endpoint.last_served_at = now;
@@ -70,6 +80,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.leader_silent_since = (self.in_flight > 0).then_some(now);
         }
 
+        self.dispatch_response(now, attempt, response);
+        self.run_timers_and_send(now);
+    }
+
+    /// Handles the response that has ended an attempt, according to the attempt's purpose.
+    fn dispatch_response(&mut self, now: Time, attempt: Attempt, response: Response<P>) {
+        let connection = attempt.connection;
         let header = response.header;
         match (attempt.purpose, response.body) {
             (AttemptPurpose::Probe, Ok(Reply::Status(status))) => {
@@ -105,10 +122,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.on_unexpected_response(now, attempt);
             }
             (AttemptPurpose::Probe, Ok(_)) => self.on_unexpected_response(now, attempt),
-            (AttemptPurpose::Stream(_) | AttemptPurpose::CloseStream, _) => {}
+            (AttemptPurpose::AskForReason, Err(error)) => {
+                self.record_unavailability(attempt.endpoint, &error);
+            }
+            (
+                AttemptPurpose::AskForReason
+                | AttemptPurpose::Stream(_)
+                | AttemptPurpose::CloseStream,
+                _,
+            ) => {}
         }
-
-        self.run_timers_and_send(now);
     }
 
     pub(super) fn on_unexpected_response(&mut self, now: Time, attempt: Attempt) {
@@ -292,6 +315,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Handles an error in response to a probe.
     fn on_probe_error(&mut self, index: EndpointIndex, error: RequestError<P::Error>) {
         self.unset_leader(index);
+        self.record_step(self.now, index, Step::Responded);
         let is_denial = error.is_denial();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.state = EndpointState::Error(error.clone());
@@ -456,5 +480,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.state = state;
         }
+        self.record_unavailability(index, error);
     }
 }

@@ -127,8 +127,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 principal: self.config.user.clone(),
                 ..Command::without_effect()
             }),
-            // `send_to_endpoint` sends the requests for one endpoint.
-            Submission::ReadNode { .. }
+            // These requests are never queued for the leader.
+            Submission::ChooseCluster
+            | Submission::ReadNode { .. }
             | Submission::Status { .. }
             | Submission::Admin { .. }
             | Submission::Backup { .. } => {
@@ -182,7 +183,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let chosen = if self.requests.get(&key).is_some_and(|open| open.is_retry) {
                 self.endpoints.next_connected()
             } else {
-                self.endpoints.next_preferred()
+                self.endpoints.next_preferred(now)
             };
             let Some(index) = chosen else { return };
             let Some(connection) = self

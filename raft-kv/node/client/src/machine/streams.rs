@@ -92,6 +92,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Opens a stream. Its messages are [`Output::Streamed`], until its [end](Stream::end_message)
     /// or [`close_stream`](Machine::close_stream).
     pub fn open_stream(&mut self, now: Time, cursor: impl Into<X::Stream>) -> StreamKey {
+        self.now = now;
         let key = StreamKey(self.next_id());
         let cursor = cursor.into();
         let validated = cursor.validate();
@@ -113,6 +114,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Err(error) => self.end_stream(key, Cause::Rejected(error)),
             Ok(()) => {
                 self.streams.to_start.insert(key);
+                self.begin_choice(now, Time::MAX);
             }
         }
 
@@ -203,7 +205,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // After a pause, the same node continues, because another one may lag behind.
             let chosen_endpoint = paused
                 .and_then(|index| Some((index, self.endpoints.get(index)?.connection()?)))
-                .or_else(|| self.endpoint_for_stream(avoid));
+                .or_else(|| self.endpoint_for_stream(now, avoid));
             let Some((index, connection)) = chosen_endpoint else {
                 return;
             };
@@ -244,6 +246,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// only if there is no other.
     fn endpoint_for_stream(
         &mut self,
+        now: Time,
         avoid: Option<EndpointIndex>,
     ) -> Option<(EndpointIndex, ConnectionId)> {
         if self.config.read_from == ReadFrom::FirstEndpoint
@@ -257,7 +260,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Some(_) => self.endpoints.next_connected_except(avoid),
             None => None,
         };
-        let index = other.or_else(|| self.endpoints.next_preferred())?;
+        let index = other.or_else(|| self.endpoints.next_preferred(now))?;
         let connection = self.endpoints.get(index).and_then(Endpoint::connection)?;
         Some((index, connection))
     }
@@ -319,6 +322,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Ok(_), _) => self.on_unexpected_response(now, attempt),
             (Err(error), _) => {
                 self.drop_attempt(request_id);
+                self.record_unavailability(attempt.endpoint, &error);
                 if self.count_rejection(key, &error) {
                     // Reset the backoff, so that this stream's rejections do not delay the next
                     // stream.
@@ -619,9 +623,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     fn end_stream(&mut self, key: StreamKey, cause: Cause<P::Error>) {
-        if self.streams.by_key.remove(&key).is_some() {
+        if let Some(open) = self.streams.by_key.remove(&key) {
             self.streams.to_start.remove(&key);
-            let endpoints = self.endpoints.report();
+            // If a node still serves the stream, it would continue to send.
+            if let Some(id) = open.attempt {
+                self.close_stream_attempt(id);
+            }
+
+            let endpoints = self.endpoints.report(self.now);
             let message = X::Stream::end_message(Failure { cause, endpoints });
             self.outputs.push_back(Output::Streamed { key, message });
         }
