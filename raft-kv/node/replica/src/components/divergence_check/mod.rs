@@ -190,6 +190,8 @@ impl DivergenceCheck {
             Some(&(index, _)) if report.format == own.format => Some(Index(index)),
             _ => None,
         };
+        // A member that differed may have been repaired, and serves nobody until a scan shows that.
+        self.is_scan_requested |= peer.comparison.may_be_repaired(&own, report);
         peer.comparison.compare(&own, report);
 
         // If this node is recorded as outvoted, adopt the sender's latest verdict. Only the sender

@@ -67,6 +67,12 @@ impl PeerComparison {
         }
     }
 
+    /// Whether the two members differ, and one has restarted or replaced its state since their last
+    /// comparison.
+    pub(super) fn may_be_repaired(&self, own: &HashReport, other: &HashReport) -> bool {
+        self.difference.is_some() && own.run_id ^ other.run_id != self.run_ids_xor
+    }
+
     fn compare_outputs(&mut self, own: &[(u64, u64)], other: &[(u64, u64)]) {
         for (index, value) in hash_offsets(own, other) {
             match self.output_offset {

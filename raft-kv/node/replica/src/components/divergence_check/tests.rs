@@ -393,3 +393,19 @@ fn voter_that_has_missed_the_output_lets_writes_go_on_once_its_state_is_equal() 
     members.scan([7, 8, 7]);
     assert_eq!(members.consequences()[0], None);
 }
+
+#[test]
+fn restart_of_a_diverged_member_makes_a_scan_due_at_once() {
+    let mut members = CheckedCluster::new();
+    members.scan([7, 7, 9]);
+    let [leader, _, third] = &mut members.cluster.nodes;
+    leader.config.divergence_check_ticks = Some(1);
+    assert!(!members.checks[0].is_scan_due(leader));
+
+    third.hashes.begin_hash_run(third.applied);
+    let backend = TickRecorder::backend();
+    let report = base_hash_report(&backend, third);
+    members.checks[0].receive(member(3), &report, &backend, leader);
+
+    assert!(members.checks[0].is_scan_due(leader));
+}
