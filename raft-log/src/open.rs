@@ -181,7 +181,7 @@ impl<F: Files> Log<F> {
             spare_segments::choose_spares(&segment_dir, &segment_numbers, content, sizes);
 
         let clean = is_new_or_ends_at_watermark(content, recovered.as_ref());
-        let next = content.segment_last + 1;
+        let next = content.segment_last.saturating_add(1);
         let copies = &mut trimmed_copies;
         let begun = begin_boot(&segment_dir, &mut superblock, recovered.as_ref(), copies);
         if begun.as_ref().is_err_and(Failure::is_full) {

@@ -18,8 +18,8 @@ pub const ANY_APPLICATION: Advisor = Advisor::new(for_any_application);
 
 /// The advice for disaster recovery from the data directory of a database, which only the
 /// database's engine can read.
-pub const RECOVER_DATABASE: &str = "the application must pass the files in the subdirectory \
-    `database` to `raft_node::database::Import` on each new node; see docs/guide/databases.md";
+pub const RECOVER_DATABASE: &str = "the application must pass this directory and the files in \
+    its subdirectory `database` to `raft_node::database::Import` on each new node; see docs/guide/databases.md";
 
 const JOIN_OPTION: &str = "--join (in your application: `NodeConfig::joining`)";
 const DIAL_OVERRIDE_OPTION: &str = "--dial-override (in your application: `dial_override`)";

@@ -11,7 +11,7 @@ use redb::{Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
 pub(crate) const FILE: &str = "counters.redb";
 pub(crate) const COUNTS: TableDefinition<'_, &[u8], u64> = TableDefinition::new("counts");
-const RECORDS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("raft");
+pub(crate) const RECORDS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("raft");
 
 /// A command is the name of a counter to increment. Its output is the new count.
 pub(crate) struct Counters {

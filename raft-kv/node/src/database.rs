@@ -23,6 +23,7 @@ use raft_node_database::{DatabaseBackend, DatabaseFiles, DatabaseHost, ReadAcces
 use raft_node_disk::WatchedFiles;
 use raft_node_machine::CommandValidator;
 use raft_node_machine::backup_file::{EncodedState, Summary};
+use raft_node_machine::hash::{BuildInfo, hash_type_in_build};
 use raft_node_replica::{Exit, Freshness};
 use raft_node_runtime::{AnyService, Handle, NodeConfig, NodeControl, NodeError, StartError};
 use tokio::sync::Semaphore;
@@ -32,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::Term;
 use crate::common_handle_methods::common_methods;
 
-pub use crate::database_import::{Import, unpack};
+pub use crate::database_import::{Import, ImportSource, unpack};
 pub use raft_log::FileHandle;
 pub use raft_node_database::DATABASE_DIR;
 pub use raft_node_database::offline_backup::last_applied;
@@ -54,9 +55,10 @@ fn start_type_erased(
     config: NodeConfig,
     host: Arc<DatabaseHost>,
     validator: CommandValidator,
+    build: BuildInfo,
 ) -> StartFuture {
     let backend = DatabaseBackend::new(host);
-    let application = Service::with_backend(backend, validator);
+    let application = Service::with_backend(backend, validator, build);
     #[cfg(feature = "http")]
     let application = raft_node_runtime::Application {
         http: Some(Box::new(raft_node_http::serve)),
@@ -124,14 +126,20 @@ impl<D: Database> DatabaseHandle<D> {
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`]. It rejects a database that belongs to another
-    /// cluster, or that no node has created.
+    /// cluster, or that no node has created. It also rejects a new build whose replay of the log
+    /// has [other outputs](StartError::ChangedOutputs).
     pub async fn start_without_waiting(
         config: NodeConfig,
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
         let host = DatabaseHost::new(open);
+        let build = BuildInfo {
+            id: hash_type_in_build::<D>() ^ u64::from(D::release().version_max),
+            // Outputs are bytes, so their shape never changes.
+            output_shape: Vec::new(),
+        };
         Ok(Self {
-            handle: start_type_erased(config, host, Arc::new(D::validate)).await?,
+            handle: start_type_erased(config, host, Arc::new(D::validate), build).await?,
             read_permits: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)),
             database: PhantomData,
         })

@@ -6,7 +6,8 @@ use raft_core::{ClusterId, Index, LogId, NodeId};
 use raft_log::OsFiles;
 use raft_node_database::{Image, offline_backup};
 use raft_node_disk::{
-    RESTORE_INDEX_JUMP_MIN, generate_incarnation, is_new, log_options, restored_state,
+    RESTORE_INDEX_JUMP_MIN, generate_incarnation, is_new, last_committed_command, log_options,
+    restored_state,
 };
 use raft_node_machine::backup_file::{
     Backup, BackupContent, EncodedState, JumpTooFar, RESTORED_INDEX_AND_REVISION_END, summary_of,
@@ -27,20 +28,47 @@ use crate::{BackupError, DirectoryError, NodeConfig, RestoreError, StateKind, Su
 pub struct Import<'a> {
     config: &'a NodeConfig,
     members: NodeAddresses,
+    /// The data directory of the old node, and the index up to which it has committed commands.
+    committed: Option<(&'a Path, Index)>,
+}
+
+/// Where the files of an [`Import`] come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ImportSource<'a> {
+    /// The data directory of a stopped node, or a copy of it. The import fails if the database
+    /// lacks commands that the directory's log shows to be committed.
+    DataDir(&'a Path),
+    /// Files without a log: a database that no node has used, or an [unpacked](unpack) backup. With
+    /// the files of a node, this gives up all commands that they lack, even acknowledged ones.
+    FilesOnly,
 }
 
 impl<'a> Import<'a> {
-    /// Checks the settings of a node of the new cluster. This changes nothing.
+    /// Checks the settings of a node of the new cluster, and reads the log of the `source`. This
+    /// changes nothing.
     ///
     /// # Errors
-    /// The settings are invalid, or the data directory is not empty.
-    pub fn begin(config: &'a NodeConfig) -> Result<Self, RestoreError> {
+    /// The settings are invalid, the new data directory is not empty, or the source is in use or
+    /// corrupt.
+    pub fn begin(config: &'a NodeConfig, source: ImportSource<'a>) -> Result<Self, RestoreError> {
         let members = validate_initial_members(config)?;
         if !is_new(&config.data_dir)? {
             let dir = config.data_dir.clone();
             return Err(DirectoryError::NotNew { dir }.into());
         }
-        Ok(Self { config, members })
+
+        let committed = match source {
+            ImportSource::DataDir(dir) => {
+                Some((dir, last_committed_command(dir, StateKind::Database)?))
+            }
+            ImportSource::FilesOnly => None,
+        };
+        Ok(Self {
+            config,
+            members,
+            committed,
+        })
     }
 
     /// Creates the data directory. The first start of the node opens and scans the database in
@@ -54,14 +82,25 @@ impl<'a> Import<'a> {
     /// The returned summary has no cluster id. Its checksum is the low 32 bits of the state hash.
     ///
     /// # Errors
-    /// The image cannot be read, the directory cannot be written, or `last_applied` leaves the new
-    /// cluster too few log indexes.
+    /// The database [lacks committed commands](RestoreError::UnappliedCommands), the image cannot
+    /// be read, the directory cannot be written, or `last_applied` leaves the new cluster too few
+    /// log indexes.
     pub fn finish(
         self,
         image: Image,
         last_applied: Option<LogId>,
     ) -> Result<Summary, RestoreError> {
         let last = last_applied.unwrap_or(LogId::ZERO);
+        if let Some((dir, committed)) = self.committed
+            && last.index < committed
+        {
+            return Err(RestoreError::UnappliedCommands {
+                dir: dir.to_path_buf(),
+                applied: last.index.0,
+                committed: committed.0,
+            });
+        }
+
         let jump = RESTORE_INDEX_JUMP_MIN;
         let start_index = last.index.0.saturating_add(jump);
         if start_index >= RESTORED_INDEX_AND_REVISION_END {

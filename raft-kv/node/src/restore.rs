@@ -1,7 +1,7 @@
 //! Creates the data directories of a new cluster from a backup.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use raft_core::NodeId;
 use raft_log::OsFiles;
@@ -36,6 +36,21 @@ pub enum RestoreError {
     /// The directory cannot be created.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
+    /// An import would lose committed commands that are only in the old node's log.
+    #[error(
+        "the database has applied the entries up to {applied}, but the log in {} has committed commands up to entry {committed}; \
+         start the old node on that directory until it has applied them, which needs no quorum, and stop it cleanly. \
+         If no node can apply them, give them up with `ImportSource::FilesOnly`",
+        dir.display()
+    )]
+    UnappliedCommands {
+        /// The data directory of the old node.
+        dir: PathBuf,
+        /// The index of the last entry that the database has applied.
+        applied: u64,
+        /// The index up to which it has to apply the log.
+        committed: u64,
+    },
 }
 
 /// Creates the data directory of one node of a new cluster from a

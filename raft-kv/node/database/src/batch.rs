@@ -1,12 +1,14 @@
 //! `Batch`: the committed entries that a database applies in one transaction.
 
 use std::fmt;
+use std::panic::resume_unwind;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entry, Index, LogId, Payload};
 use raft_node_machine::hash::hash_chunks;
 use raft_node_machine::{ApplyError, EntryReply};
 use raft_node_protocol::SessionReply;
+use raft_node_replica::ExpectedOutputs;
 
 use crate::records::NodeMetadata;
 
@@ -20,9 +22,19 @@ pub struct Batch<'a> {
     pub(crate) metadata: &'a mut NodeMetadata,
     pub(crate) cluster: ClusterId,
     pub(crate) entries: &'a mut dyn Iterator<Item = &'a Entry>,
-    /// Whether the batch may end early at an entry that requests a divergence check.
-    pub(crate) may_check_divergence: bool,
+    pub(crate) purpose: BatchPurpose<'a>,
     pub(crate) outcome: &'a mut BatchOutcome,
+}
+
+/// What a batch does with the outputs of its commands.
+pub(crate) enum BatchPurpose<'a> {
+    /// The batch collects them as replies, and may end early.
+    Reply {
+        /// Whether the batch may end early at an entry that requests a divergence check.
+        may_check_divergence: bool,
+    },
+    /// The batch compares them with those of an earlier build, and must not commit if one differs.
+    Compare(&'a mut ExpectedOutputs),
 }
 
 /// A committed command.
@@ -63,6 +75,17 @@ pub(crate) struct BatchOutcome {
     pub(crate) unknown_command: Option<ApplyError>,
 }
 
+impl BatchOutcome {
+    fn add_reply(&mut self, reply: BatchReply, may_check_divergence: bool) {
+        if let EntryReply::Machine(output) = &reply.reply {
+            self.output_bytes += output.byte_count();
+        }
+        self.needs_divergence_check =
+            may_check_divergence && reply.reply == EntryReply::Session(SessionReply::Hashed);
+        self.replies.push(reply);
+    }
+}
+
 /// The reply to an entry of a batch.
 #[derive(Debug)]
 pub(crate) struct BatchReply {
@@ -97,6 +120,11 @@ impl Batch<'_> {
     ///
     /// # Errors
     /// The first error of `apply`. Then roll the transaction back.
+    ///
+    /// # Panics
+    /// Unwinds if a new build replays commands after a crash, and an output differs from the
+    /// original one. The node catches that, closes the database and fails to start. The transaction
+    /// must not commit when it is dropped.
     pub fn run<O: Into<Bytes>, E>(
         self,
         mut apply: impl FnMut(Command<'_>) -> Result<O, E>,
@@ -113,13 +141,19 @@ impl Batch<'_> {
     /// `apply` returns `None` because the database has failed.
     fn run_entries(self, apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>) -> Vec<Record> {
         let Self {
-            metadata, outcome, ..
+            metadata,
+            outcome,
+            mut purpose,
+            ..
         } = self;
 
         for entry in self.entries {
             outcome.current_entry = entry.id;
             let Payload::Command(payload) = &entry.payload else {
                 metadata.skip_entry(entry.id);
+                if let BatchPurpose::Compare(expected) = &mut purpose {
+                    compare_or_unwind(expected, entry.id.index, 0);
+                }
                 continue;
             };
 
@@ -139,16 +173,19 @@ impl Batch<'_> {
                 }
             };
 
-            if let EntryReply::Machine(output) = &reply {
-                outcome.output_bytes += output.byte_count();
-            }
-            outcome.needs_divergence_check =
-                self.may_check_divergence && reply == EntryReply::Session(SessionReply::Hashed);
-            outcome.replies.push(BatchReply {
+            let reply = BatchReply {
                 index: entry.id.index,
                 reply,
                 has_run,
-            });
+            };
+            match &mut purpose {
+                BatchPurpose::Reply {
+                    may_check_divergence,
+                } => outcome.add_reply(reply, *may_check_divergence),
+                BatchPurpose::Compare(expected) => {
+                    compare_or_unwind(expected, reply.index, reply.output_hash());
+                }
+            }
             if outcome.needs_divergence_check || outcome.output_bytes >= OUTPUT_BYTES_MAX {
                 break;
             }
@@ -156,6 +193,17 @@ impl Batch<'_> {
 
         outcome.is_complete = true;
         metadata.changed_records(self.cluster)
+    }
+}
+
+/// Compares the output of a replayed entry. If it differs, unwinds past the commit of the
+/// transaction, because [`Batch::run`] can return only the application's own errors.
+fn compare_or_unwind(expected: &mut ExpectedOutputs, at: Index, output_hash: u64) {
+    expected.add_output_hash(at, output_hash);
+    if let Some(divergence) = expected.divergence() {
+        // Log the reason first, because an application with `panic = "abort"` ends here.
+        tracing::error!(%divergence, "this build changes outputs, so its replay is rolled back");
+        resume_unwind(Box::new(divergence.to_string()));
     }
 }
 

@@ -12,9 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use raft_core::{ClusterId, Entries, Entry, Incarnation, Index, LogId};
 use raft_node_machine::hash::{HashItemKind, ItemHash, StateScanResult};
 use raft_node_protocol::release::{FormatVersions, Release};
+use raft_node_replica::ExpectedOutputs;
 use sha2::{Digest, Sha256};
 
-use crate::batch::{BatchOutcome, BatchReply};
+use crate::batch::{BatchOutcome, BatchPurpose, BatchReply};
 use crate::corruption::{DatabaseCorruption, UsageLevel};
 use crate::erased_database::{AnyReader, ErasedDatabase, Failure, call_application};
 use crate::records::{AppliedPosition, NodeMetadata};
@@ -311,7 +312,10 @@ impl DatabaseHost {
                 .flatten()
                 .skip_while(|entry| entry.id.index <= before);
 
-            let outcome = match open.loaded.apply(cluster, entries, may_check_divergence) {
+            let purpose = BatchPurpose::Reply {
+                may_check_divergence,
+            };
+            let outcome = match open.loaded.apply(cluster, entries, purpose) {
                 Ok(outcome) => outcome,
                 Err(failure) if failure.fault == Fault::Full => {
                     // Reload the metadata from the database. The copy in memory is ahead of it,
@@ -342,6 +346,23 @@ impl DatabaseHost {
                 position,
                 scan,
             })
+        })
+    }
+
+    /// Applies the entries after the database's position in one durable transaction, unless an
+    /// output differs from the `expected` one.
+    pub(crate) fn replay(
+        &self,
+        entries: &[Entry],
+        expected: &mut ExpectedOutputs,
+    ) -> Option<Result<(), Failure>> {
+        self.write_to_database(Index::ZERO, |open| {
+            let cluster = expected.cluster();
+            let purpose = BatchPurpose::Compare(expected);
+            open.loaded.apply(cluster, entries.iter(), purpose)?;
+            open.publish_position();
+            // Sync, because the node is about to replace its record of these outputs.
+            open.loaded.engine.sync()
         })
     }
 
@@ -452,7 +473,7 @@ impl LoadedDatabase {
         &mut self,
         cluster: ClusterId,
         entries: impl Iterator<Item = &'a Entry>,
-        may_check_divergence: bool,
+        purpose: BatchPurpose<'_>,
     ) -> Result<BatchOutcome, Failure> {
         let mut outcome = BatchOutcome::default();
         let applied = self.engine.apply(Batch {
@@ -460,7 +481,7 @@ impl LoadedDatabase {
             cluster,
             // This shortens the lifetime of the entries to that of the batch.
             entries: &mut entries.map(|entry| -> &Entry { entry }),
-            may_check_divergence,
+            purpose,
             outcome: &mut outcome,
         });
 
@@ -495,7 +516,10 @@ impl LoadedDatabase {
 
     /// Stores the node's metadata durably, in a database that belongs to no cluster yet.
     pub(crate) fn save_metadata(&mut self) -> Result<(), Failure> {
-        self.apply(ClusterId::UNKNOWN, std::iter::empty(), false)?;
+        let purpose = BatchPurpose::Reply {
+            may_check_divergence: false,
+        };
+        self.apply(ClusterId::UNKNOWN, std::iter::empty(), purpose)?;
         self.engine.sync()
     }
 

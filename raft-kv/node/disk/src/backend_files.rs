@@ -9,11 +9,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, LogId};
-use raft_log::{Failure, Files, FinishedSnapshot, SnapshotReader, Snapshots};
+use raft_log::{Failure, Files, FinishedSnapshot, Reader, SnapshotReader, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_protocol::StateKind;
 use raft_node_replica::wire::FetchRequest;
-use raft_node_replica::{Backend, Corruption, Fatal, RecoveredDisk, SnapshotRequest, WorkerResult};
+use raft_node_replica::{
+    Backend, Corruption, Exit, ExpectedOutputs, Fatal, RecoveredDisk, SnapshotRequest, WorkerResult,
+};
 
 use crate::{DirectoryError, ScrubProgress, WatchedFiles};
 
@@ -52,6 +54,17 @@ pub trait BackendFiles<F: Files = WatchedFiles>: Clone + Send + 'static {
         backend: &mut Self::Backend,
         log: Option<&RecoveredDisk>,
     ) -> Result<(), DirectoryError>;
+
+    /// Replays the log before the node starts, if applying entries writes the backend's files. If
+    /// an output differs from the `expected` one, the files stay unchanged, and `expected` has the
+    /// divergence. A state in memory needs nothing here, because the replica compares its replay.
+    fn replay_into_files(
+        _backend: &mut Self::Backend,
+        _log: &Reader<F>,
+        _expected: &mut ExpectedOutputs,
+    ) -> Result<(), Exit> {
+        Ok(())
+    }
 
     /// Scrubs the backend's files on a running node. The next [report](Backend::report) lists the
     /// corrupt files.

@@ -202,6 +202,25 @@ pub(crate) fn decode_identity(
     given: NodeId,
     kind: StateKind,
 ) -> Result<DirectoryIdentity, DirectoryError> {
+    let identity = decode_identity_of_kind(blob, dir, kind)?;
+
+    // Reject the directory of another node, because its votes and its log belong to that node.
+    if identity.node != given {
+        return Err(DirectoryError::OtherNode {
+            dir: dir.to_path_buf(),
+            stored: identity.node,
+            given,
+        });
+    }
+    Ok(identity)
+}
+
+/// Like [`decode_identity`], but accepts any node.
+pub(crate) fn decode_identity_of_kind(
+    blob: Vec<u8>,
+    dir: &Path,
+    kind: StateKind,
+) -> Result<DirectoryIdentity, DirectoryError> {
     let identity = wire::decode_identity(blob.into()).map_err(|source| {
         let dir = dir.to_path_buf();
         if is_other_format_version(&source) {
@@ -220,15 +239,6 @@ pub(crate) fn decode_identity(
             dir: dir.to_path_buf(),
             stored: identity.kind,
             given: kind,
-        });
-    }
-
-    // Reject the directory of another node, because its votes and its log belong to that node.
-    if identity.node != given {
-        return Err(DirectoryError::OtherNode {
-            dir: dir.to_path_buf(),
-            stored: identity.node,
-            given,
         });
     }
     Ok(identity)

@@ -17,6 +17,7 @@
 #![allow(missing_docs)]
 
 mod backend_files;
+mod committed_commands;
 mod deleted_files;
 mod directory;
 mod disk_space;
@@ -47,6 +48,7 @@ pub use backend_files::{
     BackendFiles, BackendWorker, LoadError, MissingParts, ScrubDepth, StateReader, StateSource,
     TakeSnapshotError,
 };
+pub use committed_commands::last_committed_command;
 pub use deleted_files::{DirectoryLost, DirectoryMonitor, NodeFiles};
 pub use directory::{
     Directory, generate_incarnation, is_new, is_other_format_version, load, load_state,

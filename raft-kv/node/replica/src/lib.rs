@@ -45,6 +45,7 @@ pub use backend::{
     SnapshotRequest, SnapshotStateStatus, apply_entry, panic_message,
 };
 pub use components::defragment::Defragmentation;
+pub use components::divergence_check::replay::ExpectedOutputs;
 pub use components::divergence_check::{Divergence, Verdict};
 pub use components::fetch_server::{LogEnd, ObjectToRead};
 pub use components::peer_addresses::addresses;

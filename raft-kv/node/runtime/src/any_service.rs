@@ -42,12 +42,9 @@ impl AnyService {
     /// Creates an application from an in-memory state machine, without an HTTP server.
     pub fn application(machine: AnyMachine) -> Application<Self> {
         let validator = machine.validator();
-        let build = Some(machine.build_info());
+        let build = machine.build_info();
         let machine = Sessions::new(machine, SessionSettings::default());
-        Application {
-            build,
-            ..Self::with_backend(MemoryBackend { machine }, validator)
-        }
+        Self::with_backend(MemoryBackend { machine }, validator, build)
     }
 }
 
@@ -56,7 +53,11 @@ where
     T: BackendFiles<Backend: SessionBackend>,
 {
     /// Like [`application`](AnyService::application), with any backend.
-    pub fn with_backend(backend: T::Backend, validator: CommandValidator) -> Application<Self> {
+    pub fn with_backend(
+        backend: T::Backend,
+        validator: CommandValidator,
+        build: BuildInfo,
+    ) -> Application<Self> {
         let service = Self {
             rules: AnyRules(validator),
             files: PhantomData,
@@ -64,10 +65,7 @@ where
         Application {
             service,
             backend,
-            // Give all builds the same id, so that a changed output in the replay raises the
-            // divergence alarm. Rejecting the start would come too late, because a replay changes
-            // the files of a database.
-            build: Some(BuildInfo::default()),
+            build: Some(build),
             open_files_max: 0,
             http: None,
             supports_http2: false,

@@ -20,8 +20,8 @@ use raft_node_protocol::ProblemKind;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
-    ClusterOrigin, DiskEvent, Divergence, Exit, Replica, ReplicaConfig, ReplicaError, StartParams,
-    panic_message,
+    ClusterOrigin, DiskEvent, Divergence, Exit, ExpectedOutputs, Replica, ReplicaConfig,
+    ReplicaError, StartParams, panic_message,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -99,6 +99,8 @@ struct LoadedNode<S: Service> {
     files: WatchedFiles,
     /// Whether the directory holds a restored state.
     is_restored: bool,
+    /// The outputs from before the restart, if another build has computed them.
+    expected_outputs: Option<ExpectedOutputs>,
 }
 
 /// Starts a node. Must be called in a tokio runtime.
@@ -180,6 +182,9 @@ async fn load_node<S: Service>(
         open_directory::<S::Files>(config, files.clone(), backend).await?;
 
     let is_restored = restored.is_some();
+    let expected_outputs = (replica_config.build.as_ref())
+        .zip(directory.raft_state.as_ref())
+        .and_then(|(build, disk)| ExpectedOutputs::of_earlier_build(build, disk));
     let start = StartParams {
         member: directory.member,
         boot: directory.boot,
@@ -192,6 +197,7 @@ async fn load_node<S: Service>(
         directory,
         files,
         is_restored,
+        expected_outputs,
     })
 }
 
@@ -205,6 +211,13 @@ async fn verify_replayed_outputs<S: Service>(
     let file = output_hashes_file::path(&config.data_dir);
     let replay_task = tokio::task::spawn_blocking(move || {
         let reader = &loaded.directory.reader;
+        if let Some(mut expected) = loaded.expected_outputs.take() {
+            S::Files::replay_into_files(loaded.replica.backend_mut(), reader, &mut expected)?;
+            if let Some(divergence) = expected.divergence().cloned() {
+                return Err(StartError::ChangedOutputs { divergence, file });
+            }
+        }
+
         let read = |job| fetch_entries(reader, job).unwrap_or_else(DiskEvent::LogFailed);
         loaded.replica.replay_after_upgrade(read)?;
 
@@ -343,6 +356,7 @@ fn start_loaded_node<S: Service>(
         directory,
         files,
         is_restored,
+        ..
     } = loaded;
 
     let cpu_monitor = CpuMonitor::start().map_err(StartError::Thread)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_node::database::{Database, DatabaseHandle, Image, Import, last_applied};
+use raft_node::database::{Database, DatabaseHandle, Image, Import, ImportSource, last_applied};
 use raft_node::{COMMAND_BYTES_MAX, Divergence, LogId, NodeError, RestoreError, StateKind};
 use raft_node_replica::wire::decode_identity;
 
@@ -91,7 +91,11 @@ async fn import_as_new_cluster(mut old: Cluster) -> Cluster {
 
     let mut new = Cluster::new(1);
     new.expected_count = old.expected_count;
-    let import = Import::begin(new.config(0)).unwrap();
+    let import = Import::begin(
+        new.config(0),
+        ImportSource::DataDir(&old.config(0).data_dir),
+    )
+    .unwrap();
     import.finish(image, last).unwrap();
     new.started().await
 }
@@ -111,7 +115,7 @@ async fn each_import_keeps_the_data_and_skips_the_log_indexes_of_the_old_cluster
 #[tokio::test]
 async fn import_is_rejected_if_it_leaves_too_few_log_indexes() {
     let cluster = Cluster::new(1);
-    let import = Import::begin(cluster.config(0)).unwrap();
+    let import = Import::begin(cluster.config(0), ImportSource::FilesOnly).unwrap();
 
     let result = import.finish(Image::new(), Some(LogId::new(u64::MAX, 1)));
 

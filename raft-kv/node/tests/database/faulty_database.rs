@@ -7,8 +7,9 @@ use std::{fs, io};
 
 use raft_node::database::{Batch, Command, Database, Fault, FileHandle, Image, Scan};
 use raft_node::{Bytes, Release};
+use redb::ReadableTable;
 
-use super::example::{self, Counters, FILE};
+use super::example::{self, COUNTS, Counters, FILE, RECORDS};
 use crate::toolkit_version::release_with_next_toolkit;
 
 /// The size of a constant second file in measured images. redb's own file is unsuitable for
@@ -28,6 +29,8 @@ pub(super) enum ApplyFault {
     Panics,
     ForgetsRecords,
     IgnoresBatch,
+    /// Commit the commands with another effect and another output.
+    AddsTen,
 }
 
 /// The injected faults of one node, and statistics of its database.
@@ -116,6 +119,27 @@ impl<const VERSION: u16, const HAS_NEXT_TOOLKIT: bool> FaultyDatabase<VERSION, H
     }
 }
 
+/// Like the `apply` of the example, but each command adds 10.
+fn add_ten(db: &redb::Database, batch: Batch<'_>) -> Result<(), redb::Error> {
+    let transaction = db.begin_write()?;
+    let mut counts = transaction.open_table(COUNTS)?;
+    let changes = batch.run(|command| {
+        let name = &command.bytes[..];
+        let count = counts.get(name)?.map_or(0, |count| count.value()) + 10;
+        counts.insert(name, count).map(|_| count.to_string())
+    })?;
+
+    let mut records = transaction.open_table(RECORDS)?;
+    for change in changes {
+        match change.value {
+            Some(value) => records.insert(change.key, &value[..])?,
+            None => records.remove(change.key)?,
+        };
+    }
+    drop((counts, records));
+    Ok(transaction.commit()?)
+}
+
 pub(super) fn error_of(fault: Fault) -> redb::Error {
     match fault {
         Fault::Full => redb::Error::Io(io::ErrorKind::StorageFull.into()),
@@ -155,6 +179,7 @@ impl<const VERSION: u16, const HAS_NEXT_TOOLKIT: bool> Database
             Some(ApplyFault::Panics) => panic!("a bug in the program"),
             Some(ApplyFault::ForgetsRecords) => batch.run(without_effect).map(drop),
             Some(ApplyFault::IgnoresBatch) => Ok(()),
+            Some(ApplyFault::AddsTen) => add_ten(&*self.counters.reader()?, batch),
         }
     }
 

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Arc;
 
-use raft_node::database::{Database, Fault, Image, Import, last_applied, unpack};
+use raft_node::database::{Database, Fault, Image, Import, ImportSource, last_applied, unpack};
 use raft_node::{DirectoryError, LogId, NodeConfig, NodeInfo, ProblemKind, RestoreError, Summary};
 
 use super::cluster::{Cluster, count};
@@ -12,8 +12,29 @@ use super::example::{self, COUNTS, FILE};
 use super::faulty_database::ApplyFault;
 use crate::helpers::{SHORT_TIMEOUT, with_timeout};
 
-/// Imports the database in `dir`, in the way that `docs/guide/databases.md` describes.
+/// Imports the database in `dir`, without a log.
 fn import(config: &NodeConfig, dir: &Path) -> Summary {
+    try_import(config, dir, ImportSource::FilesOnly).unwrap()
+}
+
+/// Imports the database of the first node of `old`, together with its log.
+fn import_node(config: &NodeConfig, old: &Cluster) -> Result<Summary, RestoreError> {
+    let source = ImportSource::DataDir(&old.config(0).data_dir);
+    try_import(config, &old.database_dir(0), source)
+}
+
+#[track_caller]
+fn assert_lacks_commands(imported: Result<Summary, RestoreError>) {
+    let is_rejected = matches!(imported, Err(RestoreError::UnappliedCommands { .. }));
+    assert!(is_rejected, "{imported:?}");
+}
+
+/// Imports the database in `dir`, in the way that `docs/guide/databases.md` describes.
+fn try_import(
+    config: &NodeConfig,
+    dir: &Path,
+    source: ImportSource<'_>,
+) -> Result<Summary, RestoreError> {
     let copy = tempfile::tempdir().unwrap();
     fs::copy(dir.join(FILE), copy.path().join(FILE)).unwrap();
     let last = last_applied(example::open(copy.path()).unwrap().records().unwrap()).unwrap();
@@ -21,7 +42,7 @@ fn import(config: &NodeConfig, dir: &Path) -> Summary {
     let file = File::open(dir.join(FILE)).unwrap();
     let bytes = file.metadata().unwrap().len();
     let image = Image::new().with_file(FILE, Arc::new(file), bytes);
-    Import::begin(config).unwrap().finish(image, last).unwrap()
+    Import::begin(config, source)?.finish(image, last)
 }
 
 /// Creates a database that no node has used, in which the counter has this value.
@@ -47,12 +68,52 @@ async fn the_database_of_a_node_that_a_command_has_stopped_starts_a_new_cluster(
     // The fatal command is only in the old log.
     let mut new = Cluster::new(3);
     new.expected_count = old.expected_count;
+    assert_lacks_commands(import_node(new.config(0), &old));
     for node in 0..3 {
         let summary = import(new.config(node), &old.database_dir(0));
         assert!(summary.last.index.0 >= applied, "{summary:?}");
     }
 
     new.started().await.assert_replicas_equal().await;
+}
+
+#[tokio::test]
+async fn an_import_after_a_power_cut_is_rejected_until_the_old_node_has_replayed_its_log() {
+    for size in [1, 2] {
+        let mut old = Cluster::new(size).without_compaction().started().await;
+        old.cut_power(0).await;
+        old.stop_all().await;
+        let mut new = Cluster::new(1);
+        new.expected_count = old.expected_count;
+
+        let imported = import_node(new.config(0), &old);
+
+        let Err(RestoreError::UnappliedCommands { committed, .. }) = imported else {
+            panic!("{size} voters: {imported:?}");
+        };
+        // Follow the advice. One of two voters has no quorum.
+        old.start(0).await;
+        old.wait_until(0, |status| status.applied >= committed)
+            .await;
+        old.stop(0).await;
+        import_node(new.config(0), &old).unwrap();
+        new.started().await;
+    }
+}
+
+#[tokio::test]
+async fn an_import_rejects_a_source_that_runs_or_is_no_data_directory() {
+    let old = Cluster::new(1).started().await;
+    let new = Cluster::new(1);
+
+    for (dir, reason) in [
+        (old.config(0).data_dir.clone(), "in use"),
+        (old.database_dir(0), "holds no log"),
+        (old.nodes.path().join("missing"), "there is no directory"),
+    ] {
+        let error = Import::begin(new.config(0), ImportSource::DataDir(&dir)).unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
 }
 
 #[tokio::test]
@@ -79,7 +140,7 @@ async fn a_database_that_no_node_has_created_is_imported_only_into_an_empty_dire
     let summary = import(cluster.config(0), plain.path());
 
     assert_eq!(summary.last, LogId::ZERO);
-    let again = Import::begin(cluster.config(0));
+    let again = Import::begin(cluster.config(0), ImportSource::FilesOnly);
     let is_rejected = matches!(
         again,
         Err(RestoreError::Directory(DirectoryError::NotNew { .. }))

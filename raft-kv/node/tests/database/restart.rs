@@ -2,14 +2,16 @@
 //! foreign database.
 
 use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_node::testing::ClusterError;
-use raft_node::{DirectoryError, StartError, StateKind};
+use raft_node::{DirectoryError, ProblemKind, StartError, StateKind};
 
 use super::cluster::{Cluster, Handle, count};
 use super::example;
+use super::faulty_database::ApplyFault;
 use crate::helpers::{CounterNode, wait_for_some, with_timeout};
 
 #[tokio::test]
@@ -195,4 +197,88 @@ async fn start_error(cluster: &mut Cluster) -> String {
     let dir = cluster.database_dir(0).display().to_string();
     assert!(rejection.contains(&dir), "{rejection}");
     rejection
+}
+
+/// A single node whose database has lost its last commands in a power cut.
+async fn node_after_a_power_cut(has_snapshot: bool) -> Cluster {
+    let mut cluster = Cluster::new(1);
+    if !has_snapshot {
+        cluster = cluster.without_compaction();
+    }
+    let mut cluster = cluster.started().await;
+    if has_snapshot {
+        cluster.compact(0).await;
+        // A snapshot follows every few entries, and must not sync the last command.
+        cluster.stop(0).await;
+        cluster.nodes.config_mut(1).snapshot_every = u64::MAX;
+        cluster.start(0).await;
+    }
+    cluster.increment(0).await;
+    cluster.increment(0).await;
+    cluster.cut_power(0).await;
+    cluster
+}
+
+/// Asserts that the next build does not start, and returns the file that the error names.
+async fn assert_changed_outputs(cluster: &mut Cluster) -> PathBuf {
+    match cluster.try_start::<2>(0).await.map(drop) {
+        Err(ClusterError::Start(StartError::ChangedOutputs { file, .. })) => file,
+        other => panic!("the start was not refused: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_new_build_that_replays_other_outputs_does_not_start_and_changes_nothing() {
+    for has_snapshot in [false, true] {
+        let mut cluster = node_after_a_power_cut(has_snapshot).await;
+
+        cluster.faults[0].set_apply_fault(Some(ApplyFault::AddsTen));
+        assert_changed_outputs(&mut cluster).await;
+        assert_changed_outputs(&mut cluster).await;
+
+        cluster.faults[0].set_apply_fault(None);
+        cluster.start(0).await;
+        cluster.increment(0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_new_build_replays_other_outputs_once_the_operator_accepts_them() {
+    let mut cluster = node_after_a_power_cut(false).await;
+    cluster.faults[0].set_apply_fault(Some(ApplyFault::AddsTen));
+
+    fs::remove_file(assert_changed_outputs(&mut cluster).await).unwrap();
+
+    let node = cluster.try_start::<2>(0).await.unwrap();
+    assert_eq!(node.read(count).await.unwrap(), 10 * cluster.expected_count);
+}
+
+#[tokio::test]
+async fn a_new_build_that_replays_the_same_outputs_starts() {
+    for has_snapshot in [false, true] {
+        let mut cluster = node_after_a_power_cut(has_snapshot).await;
+
+        let node = cluster.try_start::<2>(0).await.unwrap();
+
+        let next = cluster.expected_count + 1;
+        assert_eq!(node.propose("n").await.unwrap(), next.to_string());
+        let problems = node.status().await.unwrap().problems;
+        let mut kinds = problems.iter().map(|problem| &problem.kind);
+        assert!(
+            kinds.all(|kind| *kind == ProblemKind::DiskSlow),
+            "{problems:?}"
+        );
+    }
+}
+
+/// There is no other build to return to, so a refusal would keep the cluster down.
+#[tokio::test]
+async fn the_same_build_starts_with_other_outputs_and_raises_the_alarm() {
+    let mut cluster = node_after_a_power_cut(false).await;
+    cluster.faults[0].set_apply_fault(Some(ApplyFault::AddsTen));
+
+    cluster.start(0).await;
+
+    let divergence = with_timeout(cluster.node(0).control().diverged()).await;
+    assert!(divergence.unwrap().has_different_outputs);
 }

@@ -1,6 +1,7 @@
 //! The database's files in a data directory: opens, creates, restores and scrubs them.
 
 mod directories;
+mod replay;
 mod staged_image;
 mod trial_restore;
 mod worker;
@@ -10,12 +11,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Incarnation, Index, LogId};
-use raft_log::Files;
+use raft_log::{Files, Reader};
 use raft_node_disk::{
     BackendFiles, DirectoryError, LoadError, ScrubDepth, StateReader, StateSource,
 };
 use raft_node_protocol::StateKind;
-use raft_node_replica::RecoveredDisk;
+use raft_node_replica::{Exit, ExpectedOutputs, RecoveredDisk};
 use tracing::{info, warn};
 
 use crate::backup_format::{extract_files, read_file_list, read_snapshot_state};
@@ -152,6 +153,14 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
 
         backend.set_position(self.host.position());
         Ok(())
+    }
+
+    fn replay_into_files(
+        backend: &mut DatabaseBackend,
+        log: &Reader<F>,
+        expected: &mut ExpectedOutputs,
+    ) -> Result<(), Exit> {
+        replay::replay(backend, log, expected)
     }
 
     /// Scrubs the database with a full scan. The scan ignores the scrub's rate limit, because most

@@ -8,7 +8,7 @@ use raft_node_protocol::{OpaqueCommand, SessionReply};
 
 use super::*;
 use crate::Fault;
-use crate::batch::{Batch, BatchOutcome};
+use crate::batch::{Batch, BatchOutcome, BatchPurpose};
 use crate::testing::hex;
 
 type LogCommand = raft_node_protocol::Command<OpaqueCommand>;
@@ -264,7 +264,9 @@ fn batch_distinguishes_retries_from_executed_commands() {
         metadata: &mut metadata,
         cluster: CLUSTER,
         entries: &mut entries.iter(),
-        may_check_divergence: false,
+        purpose: BatchPurpose::Reply {
+            may_check_divergence: false,
+        },
         outcome: &mut outcome,
     };
 

@@ -11,7 +11,8 @@ mod type_shape;
 mod value;
 
 pub use state_scan::{StateScan, StateScanResult, hash_of_snapshot};
-pub(crate) use type_shape::{TypeShape, component_hashes, hash_type_in_build};
+pub use type_shape::hash_type_in_build;
+pub(crate) use type_shape::{TypeShape, component_hashes};
 pub(crate) use value::{hash_value, is_unordered_collection};
 
 /// Identifies the build of the state machine code that computes a node's outputs.

@@ -143,7 +143,8 @@ fn trace_components<T: DeserializeOwned>() -> Vec<Option<TypeComponent>> {
 }
 
 /// Returns a hash that identifies the type `T` in this build of the executable.
-pub(crate) fn hash_type_in_build<T: 'static>() -> u64 {
+#[must_use]
+pub fn hash_type_in_build<T: 'static>() -> u64 {
     static EXECUTABLE_HASH: LazyLock<u64> = LazyLock::new(|| hash_executable().unwrap_or_default());
 
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
