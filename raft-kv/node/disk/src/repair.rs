@@ -23,7 +23,7 @@ use crate::{DirectoryError, DiskError, members_file};
 pub enum NoRepair {
     /// Log entries may be lost, and there is no other voter to fetch them from.
     #[error(
-        "Entries after {kept} may be lost, and there is no other voter that could send them. No data was changed; restore a backup"
+        "Entries after {kept} may be lost, and there is no other voter that could send them. No data was changed; recover what is left of it, or restore a backup"
     )]
     OnlyVoter {
         /// The last readable entry.

@@ -31,9 +31,13 @@ pub(crate) fn for_start_error(error: &StartError) -> Option<String> {
             DirectoryError::Unfinished { .. } | DirectoryError::RestoredState { .. },
         ) => Some("run `raft-kv restore` again".into()),
         NodeStartError::Directory(DirectoryError::Corrupt {
+            dir,
             why: NoRepair::OnlyVoter { .. },
             ..
-        }) => Some("without a backup, save what is left with `raft-kv recover`".into()),
+        }) => Some(format!(
+            "save what is left with `raft-kv recover {} --out left.snap`, which says whether anything is lost",
+            quote_path(dir)
+        )),
         NodeStartError::Directory(DirectoryError::Halted { dir, .. }) => Some(for_halted_node(dir)),
         _ => None,
     }

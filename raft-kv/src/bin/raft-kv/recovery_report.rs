@@ -240,7 +240,8 @@ fn write_data_loss_verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Re
             out,
             "a quorum is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or corruption has erased the last writes before a crash without a trace"
         )?;
-        if has_halted_node(recovered) {
+        // A start corrects no flipped bit.
+        if has_halted_node(recovered) || !recovered.report.corrected.is_empty() {
             return Ok(());
         }
         return writeln!(
