@@ -158,13 +158,13 @@ async fn log_verify_names_all_corrupt_files_and_gives_matching_advice() {
     let aside = nodes.home.path().join("aside");
     fs::rename(&data, &aside).unwrap();
     assert_verify_advises(&dir, "put this node's own file back");
-    assert_verify_advises(&dir, "copy the directory, and try to start");
+    assert_verify_advises(&dir, "If it is lost, try to start");
     fs::rename(&aside, &data).unwrap();
 
     // A node starts with a corrupt value, but not without the keys.
     for (at, advice) in [
-        (5000, "copy the directory"),
-        (5000, "Then start the node"),
+        (5000, "may find one in old segments"),
+        (5000, "Or start the node"),
         (20, "so restore a backup"),
     ] {
         flip_bit(&data, at);

@@ -108,8 +108,11 @@ fn check_corrupt_disk(
             test_log.options.clone(),
         ));
     });
-    // The simulated disk copies the files that an opening changes. Only large ones matter.
-    let copies = 6 * test_log.options.segment_bytes.saturating_sub(8192);
+    // The simulated disk copies the files that an opening changes, and has the copy of a trimmed
+    // write in memory. Only large files matter.
+    let has_trimmed = matches!(&opened, Some(Ok((_, recovery))) if recovery.trimmed.is_some());
+    let count = if has_trimmed { 10 } else { 6 };
+    let copies = count * test_log.options.segment_bytes.saturating_sub(8192);
     if memory.bytes_max > OPEN_BYTES_MAX + copies {
         return Err(format!("the opening took {} bytes", memory.bytes_max));
     }
