@@ -17,12 +17,14 @@ use raft_kv_client::{
 pub(crate) enum Code {
     Unknown = 2,
     InvalidArgument = 3,
+    DeadlineExceeded = 4,
     NotFound = 5,
     PermissionDenied = 7,
     ResourceExhausted = 8,
     FailedPrecondition = 9,
     OutOfRange = 11,
     Unimplemented = 12,
+    Internal = 13,
     Unavailable = 14,
     DataLoss = 15,
     Unauthenticated = 16,
@@ -32,10 +34,11 @@ impl Code {
     /// Returns the HTTP status of a JSON response with this code.
     pub(crate) fn http_status(self) -> StatusCode {
         match self {
-            Self::Unknown | Self::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Unknown | Self::Internal | Self::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
             Self::InvalidArgument | Self::FailedPrecondition | Self::OutOfRange => {
                 StatusCode::BAD_REQUEST
             }
+            Self::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             Self::NotFound => StatusCode::NOT_FOUND,
             Self::PermissionDenied => StatusCode::FORBIDDEN,
             Self::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
@@ -89,7 +92,11 @@ impl Status {
 
     /// Converts this error to the form in which the lock and election services report it.
     pub(crate) fn into_lock_service_error(self) -> Self {
-        let code = Code::Unknown;
+        let code = match self.code {
+            // In etcd, gRPC itself reports these, and not the service.
+            Code::DeadlineExceeded | Code::Internal | Code::Unimplemented => self.code,
+            _ => Code::Unknown,
+        };
         Self { code, ..self }
     }
 }
@@ -117,7 +124,8 @@ statuses! {
     TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
     RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would have more than 1 MiB of previous values; read the keys first, and leave out prev_kv";
-    APPLIED_WITHOUT_READS = ResourceExhausted "etcdserver: the transaction was applied, but the answers to its reads are too large or no longer available";
+    APPLIED_WITHOUT_READS = Unknown "etcdserver: the transaction was applied, but the answers to its reads are too large or no longer available";
+    APPLIED_WITHOUT_RESPONSE = Unknown "etcdserver: the request was applied, but this node has no memory for its answer";
     READ_TOO_LARGE = ResourceExhausted "etcdserver: a sorted answer, or that of a transaction, has at most 64 MiB; read a smaller range, or in the order of the keys";
     MESSAGE_TOO_LARGE = ResourceExhausted "etcdserver: the answer exceeds the 4 GiB of a gRPC message; use a limit, or RangeStream";
     AUTH_NOT_ENABLED = FailedPrecondition "etcdserver: authentication is not enabled";
@@ -140,6 +148,10 @@ statuses! {
     TTL_TOO_LARGE = OutOfRange "etcdserver: too large lease TTL";
     RANGE_STREAM_SORT_UNSUPPORTED = Unimplemented "RangeStream does not support custom sort orders";
     RANGE_STREAM_FILTER_UNSUPPORTED = Unimplemented "RangeStream does not support revision filters";
+    COMPRESSION_UNSUPPORTED = Unimplemented "compressed requests are not supported";
+    MESSAGE_TRUNCATED = Internal "the request ends before its message is complete";
+    MESSAGE_NOT_ALONE = Internal "the request has more than one message";
+    DEADLINE_EXCEEDED = DeadlineExceeded "context deadline exceeded";
     NOT_SUPPORTED = Unimplemented "etcdserver: not supported";
     NO_LEADER = Unavailable "etcdserver: no leader";
     TIMED_OUT = Unavailable "etcdserver: request timed out";
@@ -244,9 +256,6 @@ impl From<Rejection> for Status {
             Rejection::LeaseExists => LEASE_EXISTS,
             Rejection::Alarm(AlarmKind::NoSpace) => NO_SPACE,
             Rejection::Alarm(AlarmKind::Corrupt) => CORRUPT,
-            Rejection::TooManyDeleted => {
-                Self::invalid_argument(format!("{rejection}, as `etcdctl del --prefix` does"))
-            }
             other => Self::invalid_argument(other),
         }
     }

@@ -66,12 +66,12 @@ use raft_net_tcp::Security;
 use raft_node_protocol::budget::{Account, Permit, UNAUTHENTICATED_USER};
 use raft_node_protocol::{Availability, Exclusion};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use authentication::{ClientCache, UserContext};
 use error::{
-    CATCHING_UP, INVALID_TOKEN, STOPPING, STREAM_OVERLOADED, Status, TOO_MANY_REQUESTS,
-    USER_NAME_EMPTY,
+    CATCHING_UP, DEADLINE_EXCEEDED, INVALID_TOKEN, STOPPING, STREAM_OVERLOADED, Status,
+    TOO_MANY_REQUESTS, USER_NAME_EMPTY,
 };
 use memory_budgets::{
     ConnectionAccounts, MessageMemory, OPEN_REQUEST_MEMORY_BYTES, OPEN_STREAM_MEMORY_BYTES,
@@ -376,10 +376,15 @@ impl FrontEnd {
         }
 
         let has_token = matches!(call.user.identity, Identity::Token(_));
+        let deadline = call.caller_deadline;
         let response = method_dispatch::dispatch(call, method, requests);
         Either::Right(async move {
             format.response(match response.await {
                 Ok(response) => Ok((response, memory)),
+                // Each step reports the end of its time in its own words, such as "no leader".
+                Err(_) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
+                    Err(DEADLINE_EXCEEDED)
+                }
                 // Report "catching up" if this node has accepted the sender's certificate, but the
                 // leader has not. This node has missed a change, such as its own removal.
                 Err(error) if error == INVALID_TOKEN && !has_token => Err(CATCHING_UP),
@@ -680,6 +685,15 @@ impl Call {
             self.client = without_deadline(&self.client);
         }
         self
+    }
+
+    /// Waits until the caller's deadline. Never returns if the caller has set none.
+    async fn wait_until_caller_deadline(&self) {
+        match self.caller_deadline {
+            // Box the timer, because most streams have no deadline, and there may be many.
+            Some(deadline) => Box::pin(sleep_until(deadline)).await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Waits until the connection has capacity for a large request. Fails at the call's deadline.

@@ -39,7 +39,6 @@
 //! delete spares writes after the revision that its node knew. If it meets such a write, another
 //! attempt follows, but only while the call lasts.
 
-use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,7 +55,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{
     ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
-    NO_SUCH_LEASE, SHARED_LOCK_KEY_DELETED, STOPPING, Status, TIMED_OUT, UNEXPECTED_REPLY,
+    NO_SUCH_LEASE, SHARED_LOCK_KEY_DELETED, STOPPING, Status, UNEXPECTED_REPLY,
 };
 use crate::lease::grant_lease;
 use crate::proto::v3electionpb::{
@@ -324,17 +323,10 @@ async fn acquire(
 
     let mut draining = queued.draining.clone();
     let mut shutdown = call.connection.shutdown.clone();
-    let deadline_passed = async {
-        match call.caller_deadline {
-            Some(deadline) => sleep_until(deadline).await,
-            None => pending().await,
-        }
-    };
     tokio::select! {
         biased;
         () = lease_ended => return Err(NO_SUCH_LEASE),
         turn = queued.wait_until_acquired(validities) => turn?,
-        () = deadline_passed => return Err(TIMED_OUT),
         _ = draining.changed() => return Err(STOPPING),
         // Also watch for the shutdown itself, because a failing node stops without draining.
         _ = shutdown.changed() => return Err(STOPPING),
@@ -530,7 +522,7 @@ pub(crate) async fn observe(
     mut requests: RequestReader,
     replies: ResponseSender,
 ) -> Result<(), Status> {
-    let request: LeaderRequest = requests.read_unary().await?;
+    let request: LeaderRequest = requests.read_unary(call.caller_deadline).await?;
     let mut observer = call.client.observe(request.name);
     loop {
         let leader = match observer.next().await {

@@ -143,7 +143,10 @@ pub(crate) async fn promote_member(
         find_member(&node_status.members, id).is_ok_and(|member| member.voter)
     });
     let promoted = timeout_at(call.effective_deadline, promoted).await;
-    let (header, status) = promoted.map_err(|_| TIMED_OUT)??;
+    // The promotion has begun, so no error may look like a rejection.
+    let Ok(Ok((header, status))) = promoted else {
+        return Err(TIMED_OUT);
+    };
     Ok(member_list_response(&call, &header, &status.members))
 }
 

@@ -4,7 +4,7 @@ use std::future::ready;
 
 use tokio::time::timeout_at;
 
-use crate::error::{self, NO_CONNECTION, NO_LEADER, Status};
+use crate::error::{self, DEADLINE_EXCEEDED, NO_CONNECTION, NO_LEADER, Status};
 use crate::request_body::RequestReader;
 use crate::streaming_calls::serve_stream;
 use crate::unary_calls::{serve_retryable_read, serve_unary, serve_without_retry};
@@ -52,11 +52,28 @@ pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> Res
     {
         return Box::pin(ready(Err(retry_elsewhere_error(method, exclusion.into()))));
     }
-    if !call.requires_leader || *call.front_end.knows_leader.borrow() {
-        return dispatch_service(call, method, requests);
-    }
 
-    let method = method.to_owned();
+    let deadline = call.caller_deadline;
+    let response = if call.requires_leader && !*call.front_end.knows_leader.borrow() {
+        dispatch_with_leader(call, method.to_owned(), requests)
+    } else if let Some(name) = method.strip_prefix("etcdserverpb.KV/") {
+        // Spare the most common requests a timer. Their client library keeps the deadline.
+        return dispatch_kv(call, name, requests);
+    } else {
+        dispatch_service(call, method, requests)
+    };
+
+    match deadline {
+        Some(deadline) => Box::pin(async move {
+            let response = timeout_at(deadline, response).await;
+            response.unwrap_or(Err(DEADLINE_EXCEEDED))
+        }),
+        None => response,
+    }
+}
+
+/// Calls the handler of a gRPC method once this node knows a leader.
+fn dispatch_with_leader(call: Call, method: String, requests: RequestReader) -> ResponseFuture {
     Box::pin(async move {
         // Shortly after a restart, wait for a leader instead of rejecting the call, which would end
         // the client's watches for good.
@@ -162,7 +179,7 @@ fn dispatch_auth(call: Call, name: &str, requests: RequestReader) -> ResponseFut
     }
 }
 
-/// Calls the handler of a method of the Lock and Election services. As in etcd, all of their errors
+/// Calls the handler of a method of the Lock and Election services. As in etcd, their own errors
 /// have the code `Unknown`.
 fn dispatch_lock_or_election(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
     let response = match method {

@@ -70,13 +70,10 @@ pub(crate) async fn verify_password(
     let _keep_cache_alive = call.front_end.password_hashing.verified_passwords();
     call.sync_users().await?;
 
-    let deriving = call
+    let token = call
         .front_end
-        .token_for_password(user, password, call.connection.remote_ip);
-    let token = match call.caller_deadline {
-        Some(deadline) => (timeout_at(deadline, deriving).await).map_err(|_| TOO_MANY_REQUESTS)?,
-        None => deriving.await,
-    };
+        .token_for_password(user, password, call.connection.remote_ip)
+        .await;
     Ok(token.filter(|token| (call.front_end.clients.auth_callbacks().is_token_valid)(token)))
 }
 

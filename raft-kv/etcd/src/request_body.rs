@@ -17,11 +17,12 @@ use hyper::body::{Body as _, Frame, Incoming};
 use prost::Message;
 use raft_node_protocol::budget::{Account, Permit};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::authentication::UserContext;
 use crate::error::{
-    REQUEST_TOO_LARGE, STOPPING, STREAM_OVERLOADED, Status, TIMED_OUT, TOO_MANY_REQUESTS,
+    COMPRESSION_UNSUPPORTED, MESSAGE_NOT_ALONE, MESSAGE_TRUNCATED, REQUEST_TOO_LARGE, STOPPING,
+    STREAM_OVERLOADED, Status, TIMED_OUT, TOO_MANY_REQUESTS,
 };
 use crate::response_body::{GRPC_PREFIX_BYTES, SMALL_MESSAGE_BYTES_MAX, WireFormat};
 use crate::{discard_body, json_gateway};
@@ -111,8 +112,12 @@ impl RequestReader {
         self.bytes_max = SMALL_MESSAGE_BYTES_MAX - GRPC_PREFIX_BYTES;
     }
 
-    /// Receives and decodes the single message of a unary request.
-    pub(crate) async fn read_unary<R: Message + Default + 'static>(&mut self) -> Result<R, Status> {
+    /// Receives and decodes the single message of a unary request. Waits for it until the caller's
+    /// `deadline` at most.
+    pub(crate) async fn read_unary<R: Message + Default + 'static>(
+        &mut self,
+        deadline: Option<Instant>,
+    ) -> Result<R, Status> {
         // First take the frames that have arrived. Usually that is the whole body, and saves a
         // timer.
         while !self.is_ended
@@ -123,7 +128,9 @@ impl RequestReader {
         if !self.is_ended {
             // Limit the wait for the rest, or a slow client would keep its memory from other
             // clients.
-            let arrival = Box::pin(timeout(RECEIVE_TIMEOUT, self.receive_whole_body()));
+            let limit = Instant::now() + RECEIVE_TIMEOUT;
+            let deadline = deadline.map_or(limit, |deadline| deadline.min(limit));
+            let arrival = Box::pin(timeout_at(deadline, self.receive_whole_body()));
             arrival.await.map_err(|_| TIMED_OUT)??;
         }
 
@@ -137,10 +144,7 @@ impl RequestReader {
         };
         let mut decode = move || {
             let message = match &format {
-                // Without a frame, all fields have their defaults.
-                WireFormat::Grpc => {
-                    take_grpc_message(&mut received, REQUEST_BYTES_MAX)?.unwrap_or_default()
-                }
+                WireFormat::Grpc => take_only_grpc_message(&mut received)?,
                 WireFormat::Json(method) => json_gateway::to_protobuf(method.as_ref(), &received)?,
             };
             check(&message)?;
@@ -198,8 +202,14 @@ impl RequestReader {
             }
 
             // Some clients send a line break after each JSON document.
-            let is_idle = self.buffer.iter().all(u8::is_ascii_whitespace);
-            if is_idle || self.is_ended {
+            let is_idle = match self.format {
+                WireFormat::Grpc => self.buffer.is_empty(),
+                WireFormat::Json(_) => self.buffer.iter().all(u8::is_ascii_whitespace),
+            };
+            if self.is_ended && !is_idle {
+                return Err(MESSAGE_TRUNCATED);
+            }
+            if is_idle {
                 // Free the buffer of an idle stream, which may stay open for months.
                 self.buffer = BytesMut::new();
                 self.reservation = None;
@@ -359,6 +369,15 @@ impl RequestReader {
     }
 }
 
+/// Removes the gRPC message from the complete body of a unary request, which must have exactly one.
+fn take_only_grpc_message(received: &mut BytesMut) -> Result<Bytes, Status> {
+    match take_grpc_message(received, REQUEST_BYTES_MAX)? {
+        Some(message) if received.is_empty() => Ok(message),
+        Some(_) => Err(MESSAGE_NOT_ALONE),
+        None => Err(MESSAGE_TRUNCATED),
+    }
+}
+
 /// Removes the first gRPC message from the buffer, if it has arrived completely.
 fn take_grpc_message(received: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
     // A gRPC message begins with a compression flag and its length (gRPC over HTTP/2).
@@ -367,9 +386,7 @@ fn take_grpc_message(received: &mut BytesMut, bytes_max: usize) -> Result<Option
     };
 
     if is_compressed != 0 {
-        return Err(Status::invalid_argument(
-            "compressed requests are not supported",
-        ));
+        return Err(COMPRESSION_UNSUPPORTED);
     }
 
     let length = u32::from_be_bytes([a, b, c, d]) as usize;

@@ -12,7 +12,7 @@ use prost_reflect::MethodDescriptor;
 use raft_node_protocol::budget::Permit;
 use tokio::sync::mpsc;
 
-use crate::error::Status;
+use crate::error::{COMPRESSION_UNSUPPORTED, Status};
 use crate::json_gateway;
 use crate::json_response::JsonDocument;
 use crate::memory_budgets::with_guard;
@@ -388,6 +388,10 @@ fn grpc_trailers(error: Option<&Status>) -> HeaderMap {
         && let Ok(text) = HeaderValue::from_str(&percent_encoded(&error.text))
     {
         trailers.insert(GRPC_MESSAGE, text);
+    }
+    // gRPC wants this error to list the encodings that the server supports.
+    if error == Some(&COMPRESSION_UNSUPPORTED) {
+        trailers.insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
     }
     trailers
 }

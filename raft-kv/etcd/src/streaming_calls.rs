@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::error::{INVALID_TOKEN, NO_LEADER, STOPPING, Status};
+use crate::error::{DEADLINE_EXCEEDED, INVALID_TOKEN, NO_LEADER, STOPPING, Status};
 use crate::memory_budgets::MessageMemory;
 use crate::request_body::RequestReader;
 use crate::response_body::{
@@ -83,9 +83,9 @@ where
     Box::pin(std::future::ready(Ok(ResponseMessages::Stream(messages))))
 }
 
-/// Spawns the task of a response stream, which ends when `method` returns or the client
-/// disconnects. Up to `queue_capacity` messages wait for the client, and large ones reserve from
-/// `memory`.
+/// Spawns the task of a response stream, which ends when `method` returns, the client
+/// disconnects, or its deadline passes. Up to `queue_capacity` messages wait for the client, and
+/// large ones reserve from `memory`.
 pub(crate) fn spawn_stream<F>(
     call: Call,
     memory: MessageMemory,
@@ -110,6 +110,7 @@ where
             result = serving => result,
             // The client has disconnected or canceled the call.
             () = replies.closed() => return,
+            () = call.wait_until_caller_deadline() => Err(DEADLINE_EXCEEDED),
             _ = shutdown.changed() => Err(STOPPING),
             Some(exclusion) = call.wait_until_excluded() => Err(exclusion.into()),
             () = call.wait_until_leader_lost() => Err(NO_LEADER),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::time::timeout_at;
 
-use crate::error::{Status, TIMED_OUT, TOO_MANY_REQUESTS};
+use crate::error::{APPLIED_WITHOUT_RESPONSE, DEADLINE_EXCEEDED, Status};
 use crate::memory_budgets::Reservation;
 use crate::request_body::RequestReader;
 use crate::response_body::{
@@ -57,7 +57,7 @@ where
     F: Future<Output = Result<A, Status>> + Send,
 {
     Box::pin(async move {
-        let mut request: R = requests.read_unary().await?;
+        let mut request: R = requests.read_unary(call.caller_deadline).await?;
         let _large_request_permit = match requests.large_request_bytes() {
             Some(bytes) => Some(Box::pin(call.acquire_large_request_permit(bytes)).await?),
             None => None,
@@ -83,9 +83,9 @@ where
                 bytes
             };
 
-            // A write was applied and cannot be repeated. A timeout tells its client that the
-            // outcome is unknown.
-            request = retry_request.ok_or(TIMED_OUT)?;
+            // A write was applied and cannot be repeated. Its error must not have a code that
+            // clients take for a rejection, or retry by themselves.
+            request = retry_request.ok_or(APPLIED_WITHOUT_RESPONSE)?;
             reserved = Some(Box::pin(wait_for_memory(&call, bytes)).await?);
         }
     })
@@ -97,7 +97,7 @@ async fn wait_for_memory(call: &Call, bytes: usize) -> Result<Reservation, Statu
     // Reserve extra, because the response may be a little longer when the read is repeated.
     let reserving = replies.reserve(bytes + bytes / 8);
     match call.caller_deadline {
-        Some(deadline) => (timeout_at(deadline, reserving).await).map_err(|_| TOO_MANY_REQUESTS),
+        Some(deadline) => (timeout_at(deadline, reserving).await).map_err(|_| DEADLINE_EXCEEDED),
         None => Ok(reserving.await),
     }
 }

@@ -578,10 +578,7 @@ async fn a_node_without_a_quorum_does_not_report_authentication_as_disabled() {
     let briefly = ["--header", "grpc-timeout: 200m"];
     nobody.arguments.extend(briefly.map(str::to_owned));
     let response = send(&nobody, "auth/status", json!({}));
-    assert!(
-        response.contains("no leader") || response.contains("timed out"),
-        "{response}"
-    );
+    assert!(response.contains("deadline exceeded"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -217,7 +217,7 @@ async fn large_requests_wait_only_for_requests_of_the_same_connection() {
 
     let puts = [(); 5].map(|()| grpc.spawn_put(&MINUTE_TIMEOUT_HEADER, LARGE_BYTES));
     wait_until(async || {
-        let status = grpc.status(&[("grpc-timeout", "200m")], LARGE_BYTES).await;
+        let status = grpc.status(&[], LARGE_BYTES).await;
         status.is_err_and(|text| text == "etcdserver: too many requests")
     })
     .await;
@@ -240,11 +240,8 @@ async fn a_request_ends_at_its_own_time_limit() {
     let (mut nodes, grpc, mut bystander) = without_majority().await;
     let put_with_long_timeout = bystander.spawn_put(&MINUTE_TIMEOUT_HEADER, 1);
 
-    let assert_times_out = async |put: JoinHandle<Result<PutResponse, String>>| {
-        // The error depends on whether node 1 still led when the put arrived.
-        let expected = ["etcdserver: request timed out", "etcdserver: no leader"];
-        let text = with_timeout(put).await.unwrap().unwrap_err();
-        assert!(expected.contains(&text.as_str()), "{text}");
+    let error_of = async |put: JoinHandle<Result<PutResponse, String>>| {
+        with_timeout(put).await.unwrap().unwrap_err()
     };
 
     // Two short limits in a row end before the default one, unless the machine stalls.
@@ -252,11 +249,15 @@ async fn a_request_ends_at_its_own_time_limit() {
         let usual = grpc.spawn_put(&[], 1);
         bystander.status(&MINUTE_TIMEOUT_HEADER, 0).await.unwrap();
         for _ in 0..2 {
-            assert_times_out(grpc.spawn_put(&[("grpc-timeout", "200m")], 1)).await;
+            let text = error_of(grpc.spawn_put(&[("grpc-timeout", "200m")], 1)).await;
+            assert_eq!(text, "context deadline exceeded");
         }
 
         let is_overtaken = !usual.is_finished();
-        assert_times_out(usual).await;
+        // The error depends on whether node 1 still led when the put arrived.
+        let expected = ["etcdserver: request timed out", "etcdserver: no leader"];
+        let text = error_of(usual).await;
+        assert!(expected.contains(&text.as_str()), "{text}");
         if is_overtaken {
             break;
         }

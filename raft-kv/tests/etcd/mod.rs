@@ -16,6 +16,7 @@ mod lock_cleanup;
 mod many_clients;
 mod read_transactions;
 mod reads_after_restart_or_removal;
+mod status_codes;
 mod watches;
 
 use raft_kv_etcd::proto;

@@ -91,7 +91,7 @@ async fn only_a_serializable_transaction_works_without_a_majority() {
             let response = with_short_timeout
                 .post("/v3/kv/txn", &linearizable.to_string())
                 .unwrap();
-            assert_eq!(response.status, 503, "{}", response.text());
+            assert_eq!(response.status, 504, "{}", response.text());
         }
     });
 }
