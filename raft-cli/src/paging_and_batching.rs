@@ -5,6 +5,10 @@ use raft_kv_client::{Listed, Range};
 
 use crate::failure::Failure;
 
+/// The number of keys in each step of a deletion that is split. Every cluster version accepts twice
+/// as many, which leaves a margin for keys that other clients add meanwhile.
+pub(crate) const DELETION_STEP_KEYS: usize = raft_kv_api::deleted_max(1) / 2;
+
 /// Reads a key range page by page. All pages are from one revision.
 pub(crate) struct RangePages {
     /// The part of the range that is not read yet. `None` after the last page.

@@ -398,7 +398,7 @@ fn range_and_delete_select_keys_by_bounds_and_prefix() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn delete_removes_more_keys_than_one_transaction_allows() {
+fn delete_splits_a_huge_deletion_only_with_consent() {
     let env = TestEnv::new(1);
     let _guard = env.runtime.enter();
     let client = env.client();
@@ -422,13 +422,21 @@ fn delete_removes_more_keys_than_one_transaction_allows() {
     let rejected = env.run_with_input(cli_command().arg("txn"), txn);
     rejected
         .assert_exit_code(9)
-        .assert_stderr_has("at most 100,000 keys");
-    let deleted = env.run_cli(&["delete", "--prefix", "p/"]);
+        .assert_stderr_has("nothing was deleted");
+    for options in [&[][..], &["--yes", "--prev"]] {
+        env.run_cli(&[&["delete", "--prefix", "p/"], options].concat())
+            .assert_exit_code(9)
+            .assert_stderr_has("nothing was deleted");
+    }
+
+    env.run_cli(&["put", "q", "stays"]).assert_exit_code(0);
+    let deleted = env.run_cli(&["delete", "--prefix", "p/", "--yes"]);
     deleted
         .assert_exit_code(0)
-        .assert_stderr_has("too large for the history");
-    assert_eq!(deleted.stdout, "100001\n");
-    env.run_cli(&["range", "--count"]).assert_prints("0\n");
+        .assert_stderr_has("too large for the history")
+        .assert_stderr_has("in several steps");
+    assert_eq!(deleted.stdout, format!("{}\n", DELETED_MAX + 1));
+    env.run_cli(&["range", "--count"]).assert_prints("1\n");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
+use raft_kv_api::DELETED_MAX;
 use tempfile::TempDir;
 use xtask_process::{Process, hermetic_command};
 
@@ -167,17 +168,19 @@ fn a_confirmed_deletion_still_checks_the_fencing_token() {
 #[ignore = "needs script"]
 fn a_huge_deletion_warns_before_the_confirmation_and_deletes_all_keys() {
     let env = TestEnv::new(1);
-    put_numbered_keys(&env, 100_002, 1);
+    let count = DELETED_MAX + 2;
+    put_numbered_keys(&env, count, 1);
 
     let mut terminal = Terminal::start(&env, "delete --prefix app/");
     terminal
         .wait_for_text("too large for the history")
+        .wait_for_text("in several steps")
         .wait_for_text("[y/N]");
 
     assert_eq!(
         terminal
             .type_keys("y\r")
-            .wait_for_text("100002\r\n")
+            .wait_for_text(&format!("{count}\r\n"))
             .wait_for_exit_code(),
         0
     );

@@ -104,7 +104,7 @@ async fn the_log_of_a_killed_node_is_listed_and_intact() {
     assert!(!entries(&lines, "noop").is_empty());
     let mut commands: Vec<_> = entries(&lines, "command")
         .into_iter()
-        .filter(|line| !line["keys"].is_null())
+        .filter(|line| !line["keys"].is_null() && line["operation"] != "set_cluster_version")
         .map(|line| format!("{} {}", line["operation"], line["keys"]))
         .collect();
     commands.dedup();

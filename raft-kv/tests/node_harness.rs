@@ -163,6 +163,7 @@ impl Nodes {
     pub(crate) async fn start_with_key(count: u64) -> (Self, Client) {
         let nodes = Self::start(count).await;
         let client = nodes.client();
+        nodes.wait_for_versions(&client).await;
         client.put("k", "v").await.unwrap();
         (nodes, client)
     }
@@ -172,6 +173,7 @@ impl Nodes {
         let mut nodes = Self::new(count);
         nodes.start_all(with_stable_leader).await;
         let client = nodes.client();
+        nodes.wait_for_versions(&client).await;
         client.put("k", "v").await.unwrap();
         (nodes, client)
     }
@@ -219,7 +221,7 @@ impl Nodes {
     }
 
     /// Waits until the newest versions are in force. Until then, the leader of a new cluster writes
-    /// entries and compacts its log by itself.
+    /// entries by itself.
     pub(crate) async fn wait_for_versions(&self, client: &Client) {
         wait_until(async || {
             let leader = &self.cluster[&self.leader(client).await];

@@ -172,7 +172,7 @@ pub(crate) fn rejected_write_failure(rejection: &WriteRejection) -> Failure {
         }
         WriteRejection::Store(error @ Rejection::TooManyDeleted) => {
             Failure::new(Exit::Rejected, error.to_string())
-                .hint("`delete --prefix` has no such limit without --prev and --if-lock")
+                .hint("`delete --prefix PREFIX --yes` deletes any number of keys in several steps, without --prev and --if-lock")
         }
         WriteRejection::Store(Rejection::Alarm(_)) => Failure {
             hint: advice::STORE.advice(&ProblemKind::AlarmRaised).map(Into::into),

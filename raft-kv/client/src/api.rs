@@ -13,7 +13,7 @@ pub use raft_kv_api::{
 };
 
 // Leases, locks and watches.
-pub use raft_kv_api::{Event, LeaseId, LeaseInfo, TTL_MS_MAX, TTL_MS_MIN, Token};
+pub use raft_kv_api::{Event, LEASE_KEYS_MAX, LeaseId, LeaseInfo, TTL_MS_MAX, TTL_MS_MIN, Token};
 
 // Users and their permissions.
 pub use raft_kv_api::{

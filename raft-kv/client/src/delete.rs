@@ -1,19 +1,12 @@
-//! `Client::delete` and `Client::delete_all`, which delete keys.
+//! `Client::delete`, which deletes keys.
 
 use raft_kv_api::{
-    self as api, CommandReply, Condition, DELETED_MAX, Header, KeyRange, KeyValue, Operation,
-    Rejection, RequestError, Revision,
+    self as api, CommandReply, Condition, Header, KeyRange, KeyValue, Operation, Revision,
 };
 
-use super::Cause;
 use super::Client;
 use super::lock::Lock;
-use super::read::ReadError;
-use super::write::{WriteError, WriteRejection, into_future, unexpected_reply, write};
-
-/// The maximum number of keys in a batch of [`Client::delete_all`], except for the last batch. It
-/// is far below [`DELETED_MAX`], because other clients may add keys meanwhile.
-const BATCH_KEYS_MAX: u64 = DELETED_MAX as u64 / 2;
+use super::write::{WriteError, into_future, unexpected_reply, write};
 
 /// The result of a deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +33,7 @@ pub struct Delete {
 
 impl Delete {
     /// Also returns the previous key-values. If they do not fit into one reply (1 MiB), nothing is
-    /// deleted, and the error is [`Rejection::ReplyTooLarge`].
+    /// deleted, and the error is [`Rejection::ReplyTooLarge`](api::Rejection::ReplyTooLarge).
     pub fn previous(mut self) -> Delete {
         self.delete.want_previous = true;
         self
@@ -83,7 +76,9 @@ impl Delete {
 into_future!(Delete::send -> Deleted, WriteError);
 
 impl Client {
-    /// Deletes a key, or a range with up to 100,000 keys. [`Client::delete_all`] has no limit.
+    /// Deletes a key or a range of keys, at one revision. If the range has more than
+    /// [`DELETED_MAX`](api::DELETED_MAX) keys, nothing is deleted, and the error is
+    /// [`Rejection::TooManyDeleted`](api::Rejection::TooManyDeleted).
     pub fn delete(&self, keys: impl Into<KeyRange>) -> Delete {
         let delete = api::Delete {
             keys: keys.into(),
@@ -93,88 +88,6 @@ impl Client {
             client: self.clone(),
             delete,
             conditions: Vec::new(),
-        }
-    }
-
-    /// Deletes any number of keys. If there are more than one command can delete, this method lists
-    /// the keys and deletes them in batches, each at its own revision.
-    ///
-    /// # Errors
-    /// See [`WriteError`]. After [`WriteError::Unknown`], some of the keys may be deleted.
-    pub async fn delete_all(&self, keys: impl Into<KeyRange>) -> Result<Deleted, WriteError> {
-        let keys = keys.into();
-        let mut count = 0;
-        loop {
-            let deleted = match self.delete(keys.clone()).await {
-                Ok(last) => {
-                    count += last.count;
-                    return Ok(Deleted { count, ..last });
-                }
-                Err(WriteError::Rejected(WriteRejection::Store(Rejection::TooManyDeleted))) => {
-                    self.delete_first_batch(&keys).await
-                }
-                Err(error) => Err(error),
-            };
-
-            match deleted {
-                Ok(batch_count) => count += batch_count,
-                Err(error) if count > 0 => return Err(partial_deletion_error(error)),
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Deletes the first keys of a large range, and returns their number.
-    async fn delete_first_batch(&self, keys: &KeyRange) -> Result<u64, WriteError> {
-        let range = self.range(keys.clone()).keys_only().limit(BATCH_KEYS_MAX);
-        let (page, _) = range.first_page().await.map_err(|error| match error {
-            ReadError::Rejected(error) => WriteError::Rejected(WriteRejection::Request(error)),
-            ReadError::Revision(error) => {
-                WriteError::Rejected(WriteRejection::Request(error.into()))
-            }
-            ReadError::Unavailable(failure) => WriteError::NotApplied(failure),
-        })?;
-
-        // Skip the batch if fewer than two keys are left, because other clients have deleted them.
-        let [first, .., last] = &page.kvs[..] else {
-            return Ok(0);
-        };
-        // The end of a range is exclusive, so the last key is left for the next batch.
-        let batch = KeyRange::between(&first.key, &last.key);
-        Ok(self.delete(batch).await?.count)
-    }
-}
-
-/// Converts the error of a later batch to [`WriteError::Unknown`]. Earlier batches were applied, so
-/// the error must not say that nothing has changed.
-fn partial_deletion_error(error: WriteError) -> WriteError {
-    let rejected = |error| WriteError::Unknown(Cause::Rejected(error).into());
-    match error {
-        WriteError::NotApplied(failure) => WriteError::Unknown(failure),
-        WriteError::Rejected(WriteRejection::Request(error)) => rejected(error),
-        WriteError::Rejected(WriteRejection::Store(rejection)) => {
-            rejected(RequestError::Invalid(rejection.to_string()))
-        }
-        WriteError::Unknown(_) | WriteError::ConditionFailed { .. } => error,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::AlarmKind;
-
-    #[test]
-    fn an_interrupted_deletion_has_an_unknown_outcome() {
-        for error in [
-            WriteError::NotApplied(Cause::Deadline.into()),
-            WriteError::Rejected(WriteRejection::Request(RequestError::Unauthenticated)),
-            WriteError::Rejected(WriteRejection::Store(Rejection::Alarm(AlarmKind::Corrupt))),
-        ] {
-            assert!(matches!(
-                partial_deletion_error(error),
-                WriteError::Unknown(_)
-            ));
         }
     }
 }

@@ -127,16 +127,13 @@ pub(crate) async fn delete_range(
     call: Call,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Status> {
-    let delete = delete_command(request)?;
-    let call = call.without_default_timeout();
-    let deleted = if delete.want_previous {
-        call.client.delete(delete.keys).previous().await?
-    } else {
-        call.client.delete_all(delete.keys).await?
+    let operation = Operation::Delete(delete_command(request)?, Vec::new());
+    let (header, CommandReply::Deleted(deleted)) = write(&call.client, operation).await? else {
+        return Err(UNEXPECTED_REPLY);
     };
 
     Ok(DeleteRangeResponse {
-        header: call.response_header(&deleted.header, deleted.revision),
+        header: call.response_header(&header, deleted.revision),
         deleted: deleted.count.cast_signed(),
         prev_kvs: deleted
             .previous

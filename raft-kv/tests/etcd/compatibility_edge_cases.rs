@@ -79,7 +79,7 @@ async fn a_watch_can_start_at_the_compacted_revision() {
 /// A deletion blocks every node while it is applied, so one revision has a limited number of keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_huge_deletion_succeeds_alone_and_is_rejected_in_a_transaction() {
+async fn a_huge_deletion_takes_one_revision_or_is_rejected() {
     let (nodes, etcd) = single_node().await;
     let client = nodes.client();
     let transaction = |then| Transaction {
@@ -87,7 +87,7 @@ async fn a_huge_deletion_succeeds_alone_and_is_rejected_in_a_transaction() {
         ..Transaction::default()
     };
     let put = |number| Step::Put(Put::new(format!("p{number}"), ""));
-    let puts: Vec<Step> = (0..=100_000).map(put).collect();
+    let puts: Vec<Step> = (0..=raft_kv_api::DELETED_MAX).map(put).collect();
     for puts in puts.chunks(30 * STEPS_MAX) {
         let nested = puts
             .chunks(STEPS_MAX)
@@ -98,16 +98,22 @@ async fn a_huge_deletion_succeeds_alone_and_is_rejected_in_a_transaction() {
 
     block_in_place(|| {
         let all = json!({ "key": b64("p"), "range_end": b64("q") });
-        let atomic = json!({ "success": [{ "request_delete_range": all }] });
-        let (status, response) = etcd.post("kv/txn", &atomic.to_string());
-        assert_eq!(status, 400);
-        let error = response["error"].as_str().unwrap();
-        assert!(error.contains("etcdctl del --prefix"), "{error}");
+        let transaction = json!({ "success": [{ "request_delete_range": all }] });
+        for (path, request) in [("kv/txn", &transaction), ("kv/deleterange", &all)] {
+            let (status, response) = etcd.post(path, &request.to_string());
+            assert_eq!(status, 400);
+            let error = response["error"].as_str().unwrap();
+            assert!(error.contains("nothing was deleted"), "{error}");
+        }
 
-        assert_eq!(
-            etcd.post_ok("kv/deleterange", all.clone())["deleted"],
-            "100001"
-        );
+        let revision_of = |response: &serde_json::Value| -> u64 {
+            let revision = response["header"]["revision"].as_str().unwrap();
+            revision.parse().unwrap()
+        };
+        let first = etcd.post_ok("kv/deleterange", json!({ "key": b64("p0") }));
+        let rest = etcd.post_ok("kv/deleterange", all.clone());
+        assert_eq!(rest["deleted"], raft_kv_api::DELETED_MAX.to_string());
+        assert_eq!(revision_of(&rest), revision_of(&first) + 1);
         assert_eq!(etcd.post_ok("kv/range", all).get("count"), None);
     });
 }

@@ -22,6 +22,7 @@ use self::report::BenchReport;
 use crate::arg_parsers::parse_nonzero_duration;
 use crate::context::{self, Context, GlobalOptions, SESSION_CLOSE_TIMEOUT};
 use crate::failure::{Exit, Failure, Outcome};
+use crate::paging_and_batching::DELETION_STEP_KEYS;
 
 /// How many clients share a connection by default.
 const CLIENTS_PER_CONNECTION: u32 = 64;
@@ -93,6 +94,16 @@ impl BenchClient {
     fn key(&self, number: u64) -> Bytes {
         Bytes::from(format!("{}{number:08}", self.prefix))
     }
+
+    /// Deletes the keys with numbers below `count`. There may be too many for one request.
+    async fn delete_keys(&self, count: u64) -> Result<(), WriteError> {
+        for first in (0..count).step_by(DELETION_STEP_KEYS) {
+            let end = first + DELETION_STEP_KEYS as u64;
+            let keys = KeyRange::Range(self.key(first), Some(self.key(end)));
+            self.client.delete(keys).await?;
+        }
+        Ok(())
+    }
 }
 
 impl Connection for BenchClient {
@@ -158,10 +169,7 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
     };
 
     // Delete the keys even after an error, because some keys may have been written.
-    let deleted = first
-        .client
-        .delete_all(KeyRange::Prefix(prefix.to_string().into()))
-        .await;
+    let deleted = first.delete_keys(args.keys.into()).await;
     interrupt.abort();
     for connection in &connections {
         connection

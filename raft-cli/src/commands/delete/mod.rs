@@ -1,14 +1,17 @@
 //! The `delete` command: deletes a key, a prefix or all keys.
 
+mod in_steps;
 mod preview;
 
 use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv_api::{KeyRange, KeyValue, Revision, counted};
+use raft_kv_api::{KeyRange, KeyValue, Rejection, Revision, counted};
+use raft_kv_client::{WriteError, WriteRejection};
 use serde_json::json;
 
+use self::in_steps::delete_in_steps;
 use self::preview::DeletionPreview;
 use super::history::history_capacity::{HistoryCapacity, history_bytes};
 use super::range::{ListOptions, list_keys};
@@ -23,9 +26,6 @@ use crate::paging_and_batching::RangePages;
 ///
 /// At a terminal, --prefix and --all show the first keys and ask for confirmation. If another
 /// client changes the keys meanwhile, exit with status 4.
-///
-/// Deleting more than 100,000 keys is not atomic, so other clients can see a partial result. With
-/// --prev or --if-lock, such a deletion fails instead, and deletes nothing.
 #[derive(Args, Debug)]
 #[command(
     visible_aliases = ["del", "rm"],
@@ -47,7 +47,8 @@ pub(crate) struct DeleteArgs {
     /// Only list the keys that would be deleted
     #[arg(long, conflicts_with_all = ["if_rev", "if_lock"])]
     pub(super) dry_run: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. This also agrees to delete in several steps, which is not
+    /// atomic, if there are too many keys for one request
     #[arg(short, long)]
     yes: bool,
     /// Fail unless the key was last changed at this revision
@@ -104,6 +105,8 @@ struct DeletionResult {
     count: u64,
     revision: Revision,
     previous: Vec<KeyValue>,
+    /// Whether the deletion has taken several revisions.
+    is_split: bool,
 }
 
 pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
@@ -130,7 +133,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     context.restart_deadline();
     let deleted = match &preview {
         Some(preview) if !args.yes => {
-            preview.ask_for_confirmation(context)?;
+            preview.ask_for_confirmation(context, &args)?;
             preview.delete(context, &args).await?
         }
         _ => send_deletion(context, &keys, &args).await?,
@@ -207,30 +210,30 @@ async fn send_deletion(
 ) -> Result<DeletionResult, Failure> {
     let key = args.key.clone().unwrap_or_default().into_encoded_bytes();
     let conditions = args.conditions();
-    let client = context.client();
-    // Send one command if the deletion must be atomic. Otherwise `delete_all` may send several,
-    // because one command can delete only a limited number of keys.
-    let deleted = if args.is_atomic() {
-        let mut delete = client.delete(keys.clone());
-        if let Some(revision) = args.if_rev {
-            delete = delete.if_revision(key.clone(), revision);
-        }
-        if args.prev {
-            delete = delete.previous();
-        }
-        if let Some(condition) = conditions.lock() {
-            delete = delete.only_if(condition);
-        }
-        delete.await
-    } else {
-        client.delete_all(keys.clone()).await
-    };
+    let mut delete = context.client().delete(keys.clone());
+    if let Some(revision) = args.if_rev {
+        delete = delete.if_revision(key.clone(), revision);
+    }
+    if args.prev {
+        delete = delete.previous();
+    }
+    if let Some(condition) = conditions.lock() {
+        delete = delete.only_if(condition);
+    }
 
-    let deleted = deleted.map_err(|error| conditions.failure(&key, error))?;
+    let deleted = match delete.await {
+        Err(WriteError::Rejected(WriteRejection::Store(Rejection::TooManyDeleted)))
+            if args.yes && !args.is_atomic() =>
+        {
+            return delete_in_steps(context, keys).await;
+        }
+        result => result.map_err(|error| conditions.failure(&key, error))?,
+    };
     Ok(DeletionResult {
         count: deleted.count,
         revision: deleted.revision,
         previous: deleted.previous,
+        is_split: false,
     })
 }
 

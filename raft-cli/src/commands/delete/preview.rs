@@ -16,7 +16,7 @@ use crate::confirm::confirm;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::print_note;
-use crate::paging_and_batching::RangePages;
+use crate::paging_and_batching::{DELETION_STEP_KEYS, RangePages};
 use crate::progress;
 
 /// How many keys are shown before the confirmation prompt.
@@ -75,15 +75,20 @@ impl DeletionPreview {
     fn add_key(&mut self, kv: KeyValue) {
         if self.shown_keys.len() < SHOWN_KEYS_MAX {
             self.shown_keys.push(kv.key);
-        } else if self.count.is_multiple_of(DELETED_MAX as u64) {
+        } else if self.count.is_multiple_of(DELETION_STEP_KEYS as u64) {
             self.chunk_boundaries.push(kv.key);
         }
         self.count += 1;
         self.leased_count += u64::from(kv.lease != 0);
     }
 
+    /// Whether the keys are too many for one command, and the options allow several.
+    fn needs_split(&self, args: &DeleteArgs) -> bool {
+        self.count > DELETED_MAX as u64 && !args.is_atomic()
+    }
+
     /// Shows the first keys, and fails unless the user agrees to delete all of them.
-    pub(super) fn ask_for_confirmation(&self, context: &mut Context) -> Outcome {
+    pub(super) fn ask_for_confirmation(&self, context: &mut Context, args: &DeleteArgs) -> Outcome {
         if self.count == 0 {
             return Ok(());
         }
@@ -95,7 +100,16 @@ impl DeletionPreview {
         if others > 0 {
             writeln!(io::stderr(), "  and {others} more")?;
         }
-        confirm(context, &format!("Delete {}?", counted(self.count, "key")))
+
+        let keys = counted(self.count, "key");
+        let question = if self.needs_split(args) {
+            format!(
+                "{keys} are too many for one request. Delete them in several steps, although other clients can then see a partial result?"
+            )
+        } else {
+            format!("Delete {keys}?")
+        };
+        confirm(context, &question)
     }
 
     /// Deletes the previewed keys, unless another client has changed the prefix.
@@ -114,7 +128,7 @@ impl DeletionPreview {
 
         // Each chunk's range begins at the prefix, because the earlier chunks are deleted by then.
         let mut chunks = Vec::new();
-        if !args.is_atomic() {
+        if self.needs_split(args) {
             let up_to = |end: &Bytes| KeyRange::Range(self.keys.start().clone(), Some(end.clone()));
             chunks.extend(self.chunk_boundaries.iter().map(up_to));
         }
@@ -132,6 +146,7 @@ impl DeletionPreview {
             deleted =
                 result.map_err(|failure| self.partial_deletion_failure(context, failure, count))?;
             deleted.count += count;
+            deleted.is_split = count > 0;
         }
         Ok(deleted)
     }
@@ -174,10 +189,10 @@ impl DeletionPreview {
         if !self.is_undoable || deleted.count != self.count || self.leased_count == self.count {
             return;
         }
-        let before = if self.chunk_boundaries.is_empty() {
-            deleted.revision - 1
-        } else {
+        let before = if deleted.is_split {
             self.revision
+        } else {
+            deleted.revision - 1
         };
         if is_compacted(context, before).await {
             return;
@@ -217,6 +232,7 @@ async fn delete_chunk(
             count,
             revision,
             previous,
+            is_split: false,
         });
     }
     let lock_is_lost = WriteError::ConditionFailed {

@@ -46,7 +46,7 @@ impl Backend {
         match self {
             Backend::RaftKv(client) => {
                 let keys = KeyRange::Range(key(0), Some(key(end)));
-                Ok(client.delete_all(keys).await?.count)
+                Ok(client.delete(keys).await?.count)
             }
             Backend::Etcd(client) => {
                 let request = DeleteRangeRequest {

@@ -5,7 +5,8 @@
 //! be upgraded in the end. A downgraded node must stop before a command that it does not know.
 //!
 //! All nodes run the same build. The older release is simulated by a node that supports only
-//! version 1. Some commands declare that they need version 2.
+//! version 1. Some commands declare that they need version 2. That version itself only raises the
+//! limit on deletions, which no run comes near.
 
 use std::time::Duration;
 

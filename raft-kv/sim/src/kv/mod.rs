@@ -43,6 +43,7 @@ use crate::app::{App, AppReplica, ClientRequest, HistoryResult, SimContext, Test
 use crate::clock::{Clock, ClockHistory};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
+use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::network::LinkId;
 use crate::node::recording_machine::RecordingMachine;
@@ -215,7 +216,10 @@ impl App for Kv {
         let store = Store::with_version_max(self.settings, version_max);
         let sessions = Sessions::new(store, SessionSettings::default());
         let machine = RecordingMachine::new(sessions, Sessions::state_hash);
-        StoreBackend::new(machine, setup.tuning.history, setup.tuning.data)
+        let mut backend = StoreBackend::new(machine, setup.tuning.history, setup.tuning.data);
+        // Only the store is upgraded in a simulation, so it also stands in for an application.
+        backend.compacts_after_upgrade = setup.faults.has(Fault::Upgrade) && setup.seed % 2 == 1;
+        backend
     }
 
     fn state_hash(backend: &Self::Backend) -> u64 {

@@ -40,8 +40,8 @@ pub use leases_and_watches::{
     Change, Event, LeaseInfo, LeaseReply, LeaseRequest, RevisionError, Token, Watch, WatchReply,
 };
 pub use limits::{
-    DELETED_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, validate_command, validate_key, validate_query,
-    validate_range, validate_sequence_numbers, validate_size,
+    DELETED_MAX, KEY_BYTES_MAX, LEASE_KEYS_MAX, VALUE_BYTES_MAX, deleted_max, validate_command,
+    validate_key, validate_query, validate_range, validate_sequence_numbers, validate_size,
 };
 pub use protocol::{
     AccessReply, Command, Kv, KvError, KvReply, KvRequest, Reply, Request, RequestError, Response,

@@ -14,10 +14,23 @@ pub const KEY_BYTES_MAX: usize = 4 << 10;
 /// The maximum size of a value, in bytes: 1.5 MiB, like the request limit of etcd.
 pub const VALUE_BYTES_MAX: usize = 3 << 19;
 
-/// The maximum number of keys that one command may delete, because a replica does nothing else
-/// meanwhile. It is also the limit on the keys of a lease, which are deleted when it expires or is
-/// revoked.
-pub const DELETED_MAX: usize = 100_000;
+/// The maximum number of keys that one command may delete. A node sends no heartbeat while it
+/// applies the command, so that must take much less than an election timeout.
+///
+/// A cluster that is still at cluster version 1 deletes at most 100,000 keys.
+pub const DELETED_MAX: usize = 500_000;
+/// The maximum number of keys of a lease. One command deletes them all when the lease ends.
+pub const LEASE_KEYS_MAX: usize = 100_000;
+
+/// The maximum number of keys that one command may delete at a cluster version. An old log entry
+/// must keep its result, so each version keeps its limit.
+#[must_use]
+pub const fn deleted_max(cluster_version: u16) -> usize {
+    match cluster_version {
+        ..=1 => 100_000,
+        2.. => DELETED_MAX,
+    }
+}
 
 /// Checks everything about a command that does not depend on the content of the state.
 ///

@@ -33,9 +33,12 @@
 //! | query | keys; limit `u64`, 0 for none; keys only `bool`; count only `bool`; field to sort by: 0 key, 1 create revision, 2 mod revision, 3 version, 4 value; descending `bool`; lowest and highest create revision, lowest and highest mod revision: `u64` each, 0 for no bound; revision `u64`, where 0 is the newest |
 //!
 //! A command has at most 256 conditions, and so does each transaction in it. Each branch of a
-//! transaction has at most 128 steps. Transactions are nested at most 8 deep. A command deletes at
-//! most 100,000 keys, and sorts or filters at most 10,000. A lease has at most 100,000 keys.
-//! In total, a command has at most 10,240 conditions and steps, and a read 4,096.
+//! transaction has at most 128 steps. Transactions are nested at most 8 deep. A command sorts or
+//! filters at most 10,000 keys. A lease has at most 100,000 keys. In total, a command has at most
+//! 10,240 conditions and steps, and a read 4,096.
+//!
+//! A command deletes at most 100,000 keys if cluster version 1 is in force when it is applied, and
+//! at most 500,000 from version 2 on. The two versions differ in nothing else.
 //!
 //! ## Access document
 //!

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::access::{ACCESS_BYTES_MAX, Access};
 use raft_kv_api::{
-    DELETED_MAX, KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN,
+    KeyValue, LEASE_KEYS_MAX, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN,
     VALUE_BYTES_MAX, validate_key, validate_size,
 };
 use raft_node_machine::{SessionSettings, Sessions};
@@ -113,10 +113,9 @@ impl StoreImport {
 
         validate_key(&kv.key)?;
         validate_size("the value", kv.value.len(), VALUE_BYTES_MAX)?;
-        // When a lease ends, one command deletes all its keys, so the limit on deletions applies.
         if kv.lease != 0 {
             let keys = store.leases.keys(kv.lease).len() + 1;
-            check_count_limit("keys of its lease", keys, DELETED_MAX)?;
+            check_count_limit("keys of its lease", keys, LEASE_KEYS_MAX)?;
         }
 
         // The id of an item is its mod revision and its step, so keys with the same revision need

@@ -16,8 +16,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::{
-    Condition, DELETED_MAX, Delete, Field, KeyRange, LeaseId, Operation, Put, RangeSet, Revision,
-    Step, Transaction,
+    Condition, Delete, Field, KeyRange, LEASE_KEYS_MAX, LeaseId, Operation, Put, RangeSet,
+    Revision, Step, Transaction, deleted_max,
 };
 
 use crate::access::required_permissions::{self, Requirement};
@@ -489,7 +489,8 @@ impl RecoveryLosses {
         };
 
         let known = store.lease_key_count(write.lease) + self.named.len();
-        let may_be_full = known as u64 + self.lost_without_placeholder_max() >= DELETED_MAX as u64;
+        let may_be_full =
+            known as u64 + self.lost_without_placeholder_max() >= LEASE_KEYS_MAX as u64;
         let needs_permissions = has_user && lease.owner.is_empty();
         !(may_be_full || needs_permissions) || self.has_all_keys_of_lease(store, write.lease)
     }
@@ -506,7 +507,7 @@ impl RecoveryLosses {
         let count = store.keys.count(&delete.keys) as u64;
         let count_max = count + self.lost_without_placeholder_max();
         !self.may_contain_lost_key(store, &delete.keys)
-            || count > 0 && count_max <= DELETED_MAX as u64
+            || count > 0 && count_max <= deleted_max(store.cluster_version) as u64
     }
 
     /// Whether both branches of a transaction can be replayed. Reads count too, because they decide

@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 use raft_kv_api::wire;
 use raft_kv_api::{
-    Command, Compact, Condition, DELETED_MAX, Delete, DeleteReply, Field, Grant, KeyValue, Put,
-    PutReply, Rejection, Relation, Revoke, SetClusterVersion, SortBy, Step, StepReply, Transaction,
-    TransactionReply,
+    Command, Compact, Condition, DELETED_MAX, Delete, DeleteReply, Field, Grant, KeyValue,
+    LEASE_KEYS_MAX, Put, PutReply, Rejection, Relation, Revoke, SetClusterVersion, SortBy, Step,
+    StepReply, Transaction, TransactionReply,
 };
 
 use super::item::Item;
@@ -301,10 +301,8 @@ fn rejected_transaction_touches_no_key() {
     }
 }
 
-#[test]
-#[ignore = "slow; use cargo xtask test"]
-fn a_command_deletes_a_limited_number_of_keys() {
-    let mut store = store_with_keys(DELETED_MAX + 1);
+/// Asserts that `store`, with `max` keys and one more, deletes `max` keys at once and no more.
+fn assert_deletes_at_most(mut store: Store, max: usize) {
     let rejected = CommandReply::Rejected(Rejection::TooManyDeleted);
     let all = delete(KeyRange::Prefix("p/".into()));
     let one = delete(KeyRange::Key("p/00000".into()));
@@ -318,7 +316,27 @@ fn a_command_deletes_a_limited_number_of_keys() {
         store.execute(Index(99_999), &Operation::Delete(part, vec![]));
     }
     assert_eq!((store.key_count(), store.revision()), (0, revision + 2));
-    assert_eq!(store.history().change_count_at(revision + 2), 100_000);
+    assert_eq!(store.history().change_count_at(revision + 2), max);
+}
+
+/// A deletion that was rejected must be rejected again when its log entry is replayed.
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn cluster_version_1_keeps_its_limit_on_deleted_keys() {
+    assert_deletes_at_most(store_with_keys(100_001), 100_000);
+}
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn a_command_deletes_a_limited_number_of_keys() {
+    let mut store = store_with_keys(DELETED_MAX + 1);
+    let upgrade = SetClusterVersion {
+        version: 2,
+        release: "next".into(),
+    };
+    store.execute(Index(99_999), &Operation::SetClusterVersion(upgrade));
+
+    assert_deletes_at_most(store, DELETED_MAX);
 }
 
 /// Otherwise, a command of 50 bytes could stop all nodes for seconds, and again at each start.
@@ -426,11 +444,11 @@ fn a_lease_has_a_limited_number_of_keys() {
         };
         store.execute(Index(99_999), &Operation::Put(put, vec![]))
     };
-    for number in 0..DELETED_MAX {
+    for number in 0..LEASE_KEYS_MAX {
         assert!(matches!(put(number), CommandReply::Put(_)));
     }
     assert_eq!(
-        put(DELETED_MAX),
+        put(LEASE_KEYS_MAX),
         CommandReply::Rejected(Rejection::LeaseFull)
     );
     assert!(

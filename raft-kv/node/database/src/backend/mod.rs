@@ -566,6 +566,7 @@ impl Backend for DatabaseBackend {
             // the same content differently.
             hash_format: self.host.release.version_max.into(),
             defers_snapshots: false,
+            compacts_after_upgrade: true,
         }
     }
 

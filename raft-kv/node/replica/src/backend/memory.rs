@@ -65,6 +65,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
             snapshot_interval_factor: 1,
             hash_format: self.machine.hash_format(),
             defers_snapshots: self.machine.defers_snapshots(),
+            compacts_after_upgrade: true,
         }
     }
 

@@ -266,6 +266,9 @@ pub struct BackendReport {
     pub hash_format: u64,
     /// Whether snapshots must wait until the cluster version has been upgraded.
     pub defers_snapshots: bool,
+    /// Whether a snapshot must replace the log after an upgrade of the cluster version, because the
+    /// next release may be unable to read the older entries.
+    pub compacts_after_upgrade: bool,
 }
 
 /// The replica's request that the backend take a snapshot.

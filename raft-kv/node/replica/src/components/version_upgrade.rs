@@ -19,6 +19,7 @@
 //! application needs to read only the state and the commands of this one. A leader first lets its
 //! followers receive the entries, because each of them would need the whole snapshot otherwise. A
 //! new toolkit version needs no compaction, because the toolkit reads all of its earlier formats.
+//! The same holds for a cluster version of the store.
 
 use std::collections::BTreeMap;
 

@@ -154,7 +154,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let result = self.local.core_mut().applied(applied);
         result.expect("the core has handed out the applied entries");
 
-        if versions.cluster > versions_before.cluster {
+        if versions.cluster > versions_before.cluster
+            && self.backend.report().compacts_after_upgrade
+        {
             self.upgrade.on_cluster_version_upgraded(&mut self.local);
             self.compact_after_upgrade();
         }

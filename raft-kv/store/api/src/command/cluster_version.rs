@@ -8,7 +8,9 @@ use crate::limits::invalid_request;
 
 /// The newest cluster version of the store that this release supports. The release can apply all
 /// commands and read all snapshots of this version and of earlier ones.
-pub const CLUSTER_VERSION_MAX: u16 = 1;
+///
+/// Version 2 raises the [limit on deletions](crate::deleted_max).
+pub const CLUSTER_VERSION_MAX: u16 = 2;
 
 /// Upgrades the cluster version in a rolling upgrade, and never lowers it. Only a leader proposes
 /// this command, because only the leader knows whether every member supports the version.

@@ -90,10 +90,10 @@ pub enum Rejection {
     AccessUnreadable,
     /// The command would delete more than [`DELETED_MAX`](crate::DELETED_MAX) keys.
     #[error(
-        "nothing was deleted, because at most 100,000 keys can be deleted at one revision; delete them without a transaction, conditions or previous values"
+        "nothing was deleted, because one request can delete at most 500,000 keys (100,000 at cluster version 1); delete smaller ranges"
     )]
     TooManyDeleted,
-    /// The lease already has the maximum of [`DELETED_MAX`](crate::DELETED_MAX) keys.
+    /// The lease already has the maximum of [`LEASE_KEYS_MAX`](crate::LEASE_KEYS_MAX) keys.
     #[error("a lease can have at most 100,000 keys; grant another one for more")]
     LeaseFull,
     /// The queries of a transaction sort too many bytes of values.

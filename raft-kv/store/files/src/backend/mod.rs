@@ -56,6 +56,9 @@ type Context<'a, M> = raft_node_replica::Context<'a, StoreBackend<M>>;
 /// contains the store.
 pub struct StoreBackend<M = Sessions<Store>> {
     pub machine: M,
+    /// See [`BackendReport::compacts_after_upgrade`]. Only the simulator sets it, because every
+    /// release of the store reads all older entries.
+    pub compacts_after_upgrade: bool,
     history: HistoryKeeper,
     history_config: HistoryConfig,
     pub(crate) data_config: DataConfig,
@@ -90,6 +93,7 @@ impl<M: HoldsStore> StoreBackend<M> {
         machine.store_mut().retain_history();
         Self {
             machine,
+            compacts_after_upgrade: false,
             history: HistoryKeeper::new(history),
             history_config: history,
             data_config: data,
@@ -383,6 +387,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             // decides what a command does.
             hash_format: 0,
             defers_snapshots: false,
+            compacts_after_upgrade: self.compacts_after_upgrade,
         }
     }
 

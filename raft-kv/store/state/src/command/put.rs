@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use raft_kv_api::{CommandReply, DELETED_MAX, LeaseId, Put, PutReply, Rejection};
+use raft_kv_api::{CommandReply, LEASE_KEYS_MAX, LeaseId, Put, PutReply, Rejection};
 
 use super::{DeclaredWrites, Execute, KeyWrite, Origin, ValueWrite};
 use crate::Store;
@@ -95,7 +95,7 @@ pub(super) fn resolve_value_and_lease<'a>(
         // are not counted yet.
         leases.get(lease).ok_or(Rejection::NoSuchLease)?;
         let keys = leases.keys(lease);
-        if keys.len() >= DELETED_MAX && !keys.contains(&put.key) {
+        if keys.len() >= LEASE_KEYS_MAX && !keys.contains(&put.key) {
             return Err(Rejection::LeaseFull);
         }
     }

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 
 use raft_kv_api::{
-    CommandReply, Condition, DELETED_MAX, Delete, KeyRange, KeyValue, Put, Query, QueryReply,
-    Rejection, Step, StepReply, Transaction, TransactionReply,
+    CommandReply, Condition, Delete, KeyRange, KeyValue, Put, Query, QueryReply, Rejection, Step,
+    StepReply, Transaction, TransactionReply, deleted_max,
 };
 
 use super::transaction_draft::TransactionDraft;
@@ -149,7 +149,7 @@ impl<'a> TransactionExecution<'a> {
             reply_budget: ReplyBudget::new(store),
             visits_left: VISITED_KEYS_MAX,
             sorted_bytes_left: SORTED_VALUE_BYTES_MAX,
-            deletions_left: DELETED_MAX,
+            deletions_left: deleted_max(store.cluster_version),
         }
     }
 
