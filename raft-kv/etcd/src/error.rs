@@ -11,6 +11,7 @@ use raft_kv_client::{
     AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
     WriteError, WriteRejection,
 };
+use raft_node_protocol::Exclusion;
 
 /// The gRPC status codes that this API uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -159,7 +160,6 @@ statuses! {
     SHARED_LOCK_KEY_DELETED = Unavailable "etcdserver: another call with this lease has left the queue; call again";
     CATCHING_UP = Unavailable "etcdserver: this node has not caught up yet; try again soon";
     LOGIN_UNCONFIRMED = Unavailable "etcdserver: no leader has confirmed the login; try again soon";
-    REMOVED = Unavailable "etcdserver: this node was removed from the cluster; use another endpoint";
     NO_CONNECTION = Unavailable "there is no connection available";
     COMPACTED_DURING_READ = Unavailable "etcdserver: the history was compacted during the read; try again";
     USER_NAME_EMPTY = InvalidArgument "etcdserver: user name is empty";
@@ -223,6 +223,9 @@ impl From<RequestError> for Status {
             RequestError::App(KvError::NoSuchLease) => NO_SUCH_LEASE,
             RequestError::App(KvError::Revision(error)) => error.into(),
             RequestError::Invalid(reason) => Self::invalid_argument(reason),
+            RequestError::Conflict(problem) if problem.kind == ProblemKind::ReplicaDivergence => {
+                CORRUPT
+            }
             RequestError::Conflict(reason) => Self::invalid_argument(reason),
             RequestError::Unauthenticated => INVALID_TOKEN,
             RequestError::App(KvError::Forbidden(_)) => PERMISSION_DENIED,
@@ -231,6 +234,16 @@ impl From<RequestError> for Status {
             // Report all other errors, which are temporary, as "no leader", so that etcd's clients
             // retry.
             _ => NO_LEADER,
+        }
+    }
+}
+
+impl From<Exclusion> for Status {
+    fn from(exclusion: Exclusion) -> Self {
+        Self {
+            code: Code::Unavailable,
+            text: format!("etcdserver: {exclusion}; use another endpoint").into(),
+            problem_kind: None,
         }
     }
 }

@@ -36,14 +36,6 @@ pub(crate) fn retry_elsewhere_error(method: &str, reason: Status) -> Status {
     }
 }
 
-impl From<raft_node_protocol::Exclusion> for Status {
-    fn from(exclusion: raft_node_protocol::Exclusion) -> Self {
-        let mut status = error::REMOVED;
-        status.text = format!("etcdserver: {exclusion}; use another endpoint").into();
-        status
-    }
-}
-
 /// Calls the handler of a gRPC method, if this node can serve it.
 pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> ResponseFuture {
     // Send the clients of an excluded node to other nodes, and let its status say why.

@@ -39,7 +39,6 @@ pub mod wire_format;
 
 pub use admin::{Admin, AdminReply, PAUSE_MS_MAX};
 pub use alarm::{Alarm, AlarmKind};
-pub use availability::Availability as ReadAvailability;
 pub use availability::{Availability, Exclusion};
 pub use command::{
     Command, IMPOSSIBLE_SESSION, SessionId, SessionReply, validate_sequence_numbers,

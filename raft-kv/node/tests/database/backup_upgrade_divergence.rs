@@ -360,7 +360,8 @@ async fn an_outvoted_database_is_not_used_as_the_source_of_an_image() {
         cluster.increment(leader).await;
     }
     cluster.start(follower).await;
-    cluster.assert_counts().await;
+    let found = cluster.node(follower).read(count).await.unwrap();
+    assert_eq!(found, cluster.expected_count);
 
     let hashes = full_divergence_check(cluster.node(0).control())
         .await
