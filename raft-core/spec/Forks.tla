@@ -1,5 +1,5 @@
 ------------------------------------------- MODULE Forks -------------------------------------------
-(* What still holds after a survey has timed out, and the history has forked (docs/reference/rollbacks.md).
+(* What still holds after a survey has timed out, and the history has forked (docs/reference/guarantees.md#rollbacks).
 
    A node with proof of a fork stops. So a former leader or a late message must never look like
    proof. This module has no steps, and does not say what the node does with its proof. *)

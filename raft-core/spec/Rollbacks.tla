@@ -1,5 +1,5 @@
 ----------------------------------------- MODULE Rollbacks -----------------------------------------
-(* How a node takes part after its disk has returned to an earlier state (docs/reference/rollbacks.md).
+(* How a node takes part after its disk has returned to an earlier state (docs/reference/guarantees.md#rollbacks).
 
    The node may have forgotten entries, terms and votes, and cannot notice that. So it begins each
    restart with a survey of the other voters.

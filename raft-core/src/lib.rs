@@ -189,7 +189,7 @@
 //!
 //! If these conditions do not hold, nodes can commit different entries at the same index. This is
 //! split brain, which the API calls a *fork*. A node with proof of a fork stops with
-//! [`Effect::Forked`]. [Rollbacks and split brain][docs/reference/rollbacks.md] has the rules and
+//! [`Effect::Forked`]. [Rollbacks and split brain][docs/reference/guarantees.md] has the rules and
 //! their limits.
 //!
 //! # Snapshots
@@ -301,13 +301,13 @@
 //! Some links on this page refer to these files in the repository:
 //!
 //! - `docs/internals/paper.md`
-//! - `docs/reference/rollbacks.md`
+//! - `docs/reference/guarantees.md`
 //! - `raft-core/README.md`
 //! - `raft-core/durable-counter/README.md`
 //! - `raft-core/multi-raft/README.md`
 //!
 //! [docs/internals/paper.md]: #other-documents
-//! [docs/reference/rollbacks.md]: #other-documents
+//! [docs/reference/guarantees.md]: #other-documents
 //! [raft-core/README.md]: #other-documents
 //! [raft-core/durable-counter/README.md]: #other-documents
 //! [raft-core/multi-raft/README.md]: #other-documents

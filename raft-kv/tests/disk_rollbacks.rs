@@ -1,4 +1,4 @@
-//! Real processes whose data directories are rolled back. See `docs/reference/rollbacks.md`.
+//! Real processes whose data directories are rolled back. See `docs/reference/guarantees.md`.
 
 use tokio::task::block_in_place;
 use xtask_testing::directory_copy::DirectoryCopy;

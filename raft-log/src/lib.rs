@@ -1,7 +1,7 @@
 //! A crash-safe write-ahead log. [`Log`] is the entry point.
 //!
 // These definitions replace the links of README.md, which lead to files in the repository.
-//! [docs/reference/rollbacks.md]: #other-documents
+//! [docs/reference/guarantees.md]: #other-documents
 //! [raft-core/durable-counter/README.md]: #other-documents
 //! [raft-log/sim/README.md]: #other-documents
 //!
@@ -73,7 +73,7 @@
 //!
 //! Some links on this page refer to these files in the repository:
 //!
-//! - `docs/reference/rollbacks.md`
+//! - `docs/reference/guarantees.md`
 //! - `raft-core/durable-counter/README.md`
 //! - `raft-log/sim/README.md`
 #![warn(missing_debug_implementations)]

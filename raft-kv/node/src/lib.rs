@@ -132,7 +132,7 @@ struct Readme;
 // These definitions replace the links of GUIDE.md, which lead to files in the repository.
 /// [README.md]: crate
 /// [README.md#replicate-a-database]: crate
-/// [docs/reference/addresses.md]: #other-documents
+/// [docs/reference/guarantees.md]: #other-documents
 /// [docs/guide/databases.md#async-engines]: #other-documents
 /// [docs/guide/databases.md#import-and-disaster-recovery-after-quorum-loss]: #other-documents
 /// [docs/reference/guarantees.md#durability-and-data-corruption]: #other-documents
@@ -155,9 +155,8 @@ struct Readme;
 ///
 /// Some links on this page refer to these files in the repository:
 ///
-/// - `docs/reference/addresses.md`
-/// - `docs/guide/databases.md`
 /// - `docs/reference/guarantees.md`
+/// - `docs/guide/databases.md`
 /// - `docs/operations/backups.md`
 /// - `docs/operations/members.md`
 /// - `docs/operations/monitoring.md`

@@ -1,5 +1,5 @@
 //! A copy of an application's data directory runs at another address. See
-//! `docs/reference/addresses.md`.
+//! `docs/reference/guarantees.md`.
 
 use raft_node::testing::Cluster;
 use raft_node::{NodeId, ProblemKind};

@@ -52,6 +52,33 @@
 //! The core does not store the state, so every start is `Undisputed`. See [`Effect::Forked`] for
 //! what the driver has to do.
 //!
+//! # Limits
+//!
+//! A fork leaves no proof in these cases:
+//!
+//! - The node that has the lost writes never learned, or has not stored, that they are committed.
+//!   It gives them up like any uncommitted entries.
+//! - The leader has compacted its log beyond the end of that node's log, and the node cannot
+//!   compare the first and last entries of the compacted terms. That happens if the leader has
+//!   since restarted or received a snapshot, if more than eight terms have passed, or if the
+//!   messages with those entries are lost. The leader's snapshot then replaces the node's data.
+//! - The leader of the other history cannot commit. A node with the original history rejects its
+//!   entries and reports the conflict, but keeps running.
+//! - Two leaders have used the same term, so that different entries have the same index and term.
+//!   Only a comparison of the members' states shows that.
+//!
+//! Even with proof, a node does not stop if it knows at most two voters, and another member is
+//! silent or has a newer log. A sole voter ignores the last 64 nodes that it has removed.
+//!
+//! An old copy of a node, made when it was the sole voter, can harm a healthy node in three cases:
+//!
+//! - The healthy node is the sole voter now, and the copy is one of its learners. Both histories
+//!   have a quorum, and neither node can tell which was rolled back, so the healthy one may stop.
+//! - The healthy node has missed every change by which the cluster grew, and knows no member with a
+//!   newer log. It concludes that its own history has no quorum, and stops.
+//! - The copy reports committed entries in the survey, and ends before the healthy node can compare
+//!   them. The healthy node then rejects every `RequestVote` until it is restarted.
+//!
 //! # Example
 //!
 //! Five voters have changed their membership once. 4@2 is the entry with index 4 and term 2.

@@ -2,7 +2,7 @@
 //! its last write is corrupted.
 //!
 //! No acknowledged write may be lost. The faults keep to the conditions of that promise in
-//! `docs/reference/rollbacks.md`, and all other faults go on meanwhile:
+//! `docs/reference/guarantees.md`, and all other faults go on meanwhile:
 //!
 //! - One node forgets at a time, and the other voters have their data.
 //! - It keeps the current membership, and neither is nor becomes the sole voter.

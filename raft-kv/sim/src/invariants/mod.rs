@@ -35,16 +35,18 @@
 //! | I29 | A fetched database is durable once it is installed. It has all entries that the node has applied, unless a fault has corrupted the disk |
 //! | I30 | No member reports a replica divergence, unless the simulator falsifies its hashes |
 //! | I31 | Only a member that was corrupted or rolled back is reported to have lost acknowledged entries |
-//! | I32 | No node reports a fork, because the faults stay within the limits of `docs/reference/rollbacks.md` |
+//! | I32 | No node reports a fork, because the faults stay within the limits of `docs/reference/guarantees.md` |
 //! | I33 | A survey gives up only after its timeout, which counts the time that another node has missed the voter |
 //! | I34 | A sole voter cannot mistake a corrupted durable write for a torn one |
+//! | I35 | A node serves no state that is older than one that it has served, unless its disk has lost data. It serves nothing while it is outvoted, also after a restart |
+//! | I36 | A member that has caught up and hears a leader serves clients |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version is upgraded |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
 //! | L9 | If all nodes are corrupt, they repair each other. If no copy of something is left, they say so |
 //! | L10 | A standby replaces each dead voter |
 //! | L11 | All members get intact databases with equal content. A running node replaces a corrupt one |
-//! | L12 | All voters report a member whose output or state diverges, and the entry. The report ends with its cause, and idle members compare nothing |
+//! | L12 | All voters report a member whose output or state diverges, and the entry. Requests succeed beside an outvoted member. If all differ, the leader rejects writes until an operator accepts that. The report ends with its cause, and idle members compare nothing |
 //! | L13 | Leadership returns to the voter with the highest priority, and stays there |
 //! | L14 | A wiped voter is readmitted, if the nodes are told to do that |
 //! | L15 | While the faults are frozen, a write of 2 KB commits if `health` passes |

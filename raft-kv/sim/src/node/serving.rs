@@ -1,5 +1,5 @@
-//! Checks that a node serves clients only if it can vouch for its data (I34), and that a healthy
-//! node never refuses (I35).
+//! Checks that a node serves clients only if it can vouch for its data (I35), and that a healthy
+//! node never refuses (I36).
 
 use raft_core::{Index, MemberId};
 use raft_node_protocol::Availability;
@@ -40,7 +40,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Checks I34 and I35 at the end of a round.
+    /// Checks I35 and I36 at the end of a round.
     pub(crate) fn check_availability(&mut self, host: usize) -> Checked {
         let machine = &mut self.hosts[host];
         let Some(replica) = machine.process.as_ref().map(|process| &process.replica) else {
@@ -60,14 +60,14 @@ impl<A: App> World<A> {
                 .raft()
                 .is_some_and(|raft| raft.membership().contains(me))
             && !self.divergence_checks.may_diverge();
-        check_invariant(!is_healthy, "I35 a healthy node serves", || {
+        check_invariant(!is_healthy, "I36 a healthy node serves", || {
             format!("node {} is {availability:?}", host + 1)
         })
     }
 
-    /// Checks I34 for a node that serves a read, or offers to.
+    /// Checks I35 for a node that serves a read, or offers to.
     pub(crate) fn check_may_serve(&mut self, host: usize) -> Checked {
-        const NAME: &str = "I34 a node serves only what it can vouch for";
+        const NAME: &str = "I35 a node serves only what it can vouch for";
         let machine = &mut self.hosts[host];
         let Some(process) = &machine.process else {
             return Ok(());

@@ -22,7 +22,7 @@ use crate::{Backend, ContactedNode, Exit, Fatal, Notice, Verdict, type_conversio
 /// An event from a connection with another node. `from` is the node that its handshake named.
 ///
 /// A process is *verified* when it has responded at the address of its member. Until then, it may
-/// run on a copy of the member's data directory. See `docs/reference/addresses.md`.
+/// run on a copy of the member's data directory. See `docs/reference/guarantees.md`.
 pub enum PeerEvent {
     /// A process has connected, and says that it is at `address`.
     Connected {

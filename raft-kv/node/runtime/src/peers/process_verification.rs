@@ -2,7 +2,7 @@
 //! at the member's address.
 //!
 //! A copy of a data directory has the identity and the certificate of its original, so no message
-//! can tell the two apart. See `docs/reference/addresses.md`.
+//! can tell the two apart. See `docs/reference/guarantees.md`.
 //!
 //! Each process sends a random id in its handshakes. It is *verified* when it has answered this
 //! node's own connection to the member's address. Comparing source IP addresses would be simpler,
