@@ -51,17 +51,58 @@ fn health_fails_while_the_entries_of_the_leader_reach_no_quorum() {
 }
 
 #[test]
+fn health_fails_while_only_small_writes_commit() {
+    let cluster = started(3);
+    cluster.cli(&["health", "--all", "--wait", "60s"]);
+    for id in 1..=3 {
+        cluster.network().lose_large_packets(id);
+    }
+
+    let stall = "entries reach no quorum";
+    wait_for_text(stall, || error_of(&cluster, &["health"]));
+    for id in 1..=3 {
+        wait_for_text(stall, || page(&cluster, id, "/health"));
+    }
+    cluster.put("small", "1");
+
+    cluster.network().pass_large_packets();
+    cluster.cli(&["health", "--all", "--wait", "60s"]);
+}
+
+#[test]
+fn a_follower_whose_large_packets_vanish_forbids_stopping_a_node() {
+    let cluster = started(3);
+    cluster.cli(&["health", "--all", "--wait", "60s"]);
+    let leader = cluster.leader();
+    let [lossy, other] = followers(leader);
+    cluster.network().lose_large_packets(lossy);
+
+    wait_for_text("loses large packets", || {
+        error_of(&cluster, &["health", "--all"])
+    });
+    wait_for_text(TOLERANCE_0, || page(&cluster, leader, "/metrics"));
+    wait_for_text(&format!("small packets reach node {other}"), || {
+        page(&cluster, lossy, "/status.json")
+    });
+
+    // The leader's own links still carry everything.
+    cluster.cli(&["health"]);
+    cluster.put("large", &"x".repeat(3000));
+}
+
+#[test]
 fn a_follower_that_cannot_catch_up_does_not_count() {
     let mut cluster = started(3);
     let leader = cluster.leader();
     let [behind, other] = followers(leader);
 
-    // The follower responds to heartbeats, but needs many minutes for the entries.
+    // The follower responds to heartbeats, but needs minutes for the entries. On a slower link, the
+    // heartbeats would wait for an election timeout behind the entries and the probes.
     cluster.kill(behind);
-    for key in 0..100 {
+    for key in 0..200 {
         cluster.put(&key.to_string(), &"x".repeat(100_000));
     }
-    cluster.network().throttle(behind, Some(32 << 10));
+    cluster.network().throttle(behind, Some(128 << 10));
     cluster.start(behind).unwrap();
 
     let lags = format!("node {behind} does not keep up");

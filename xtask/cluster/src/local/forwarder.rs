@@ -132,6 +132,11 @@ impl Forwarder {
         self.gate.lock().losing_large_packets.insert(node);
     }
 
+    /// Ends the loss of large packets. The connections that have stalled do not recover.
+    pub fn pass_large_packets(&self) {
+        self.gate.lock().losing_large_packets.clear();
+    }
+
     /// Closes all current connections of a node. New ones can be made at once.
     pub fn break_connections(&self, node: u8) {
         let connections = std::mem::take(&mut self.gate.lock().connections);
