@@ -123,6 +123,7 @@ async fn other_commands_stop_if_the_endpoints_belong_to_two_clusters() {
         "leader",
         "member list",
         "member remove 3",
+        "check",
         "check --files",
         &backup,
     ] {

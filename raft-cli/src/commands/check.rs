@@ -33,6 +33,7 @@ pub(crate) struct CheckArgs {
 }
 
 pub(super) async fn check(context: &mut Context, args: &CheckArgs) -> Outcome {
+    context.choose_cluster().await?;
     if args.files {
         return scrub(context, &args.of_files).await;
     }

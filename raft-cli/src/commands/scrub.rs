@@ -49,7 +49,6 @@ enum NotScrubbed {
 }
 
 pub(super) async fn scrub(context: &mut Context, args: &ScrubArgs) -> Outcome {
-    context.choose_cluster().await?;
     let overview = fetch_overview(context).await;
     if overview.members.iter().all(|member| member.status.is_err()) {
         return Err(no_response_failure(&overview));
