@@ -2,13 +2,14 @@
 
 use clap::{Args, Subcommand};
 use raft_kv_client::advanced;
+use raft_kv_client::api::ProblemKind;
 use raft_kv_client::raw::{Member, Overview};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::status::{fetch_overview, no_response_failure};
 use crate::context::{Context, RETRY_INTERVAL};
-use crate::failure::{BOOTSTRAP_HINT, Exit, Failure, Outcome};
+use crate::failure::{BOOTSTRAP_HINT, COPIED_NODE_HINT, Exit, Failure, Outcome};
 
 /// Show the leader, or transfer leadership
 #[derive(Args, Debug)]
@@ -127,7 +128,10 @@ fn no_leader_failure(overview: &Overview) -> Failure {
         .map(|member| format!("{}: {}", member.address, describe_member(member)))
         .collect::<Vec<_>>()
         .join("; ");
-    let hint = if overview.forming_nodes().next().is_some() && overview.voter_counts().is_none() {
+    let mut statuses = overview.members.iter().flat_map(|member| &member.status);
+    let hint = if statuses.all(|status| status.problem(&ProblemKind::DuplicateProcess).is_some()) {
+        COPIED_NODE_HINT
+    } else if overview.forming_nodes().next().is_some() && overview.voter_counts().is_none() {
         BOOTSTRAP_HINT
     } else {
         "start enough members for a quorum and check their network; see `raft-cli status`"

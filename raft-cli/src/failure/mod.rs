@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 pub(crate) use self::client_errors::rejected_write_failure;
 pub(crate) use self::conditions::WriteConditions;
 pub(crate) use self::unavailable::{
-    BOOTSTRAP_HINT, FULL_DISK_HINT, no_response_hint, rejects_credentials,
+    BOOTSTRAP_HINT, COPIED_NODE_HINT, FULL_DISK_HINT, no_response_hint, rejects_credentials,
 };
 use crate::output::{Output, add_json_field};
 

@@ -23,7 +23,7 @@ const OTHER_CLUSTER_HINT: &str =
 const TWO_CLUSTERS_HINT: &str = "name only members of one cluster in --endpoints (or RAFT_ENDPOINTS), and start raft-cli again; `raft-cli status` shows which addresses belong together";
 
 /// The hint for endpoints that lead from a copy to its original.
-const COPIED_NODE_HINT: &str = "name only members of the original cluster in --endpoints (or RAFT_ENDPOINTS); to use the copy, make it a new cluster: see \"Rehearse on a copy\" in docs/operations/backups.md";
+pub(crate) const COPIED_NODE_HINT: &str = "name only members of the original cluster in --endpoints (or RAFT_ENDPOINTS); to use the copy, make it a new cluster: see \"Rehearse on a copy\" in docs/operations/backups.md";
 
 /// The hint for an endpoint whose node is away from its member address.
 const POSSIBLE_COPY_HINT: &str = "if the node is no copy, add another member to --endpoints (or RAFT_ENDPOINTS); `raft-cli status` lists them";

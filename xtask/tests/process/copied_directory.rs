@@ -137,16 +137,20 @@ fn a_command_at_a_copy_does_not_reach_the_original() {
     copy.start(&cluster.bootstrap_list());
     copy.wait_for_log(REJECTED);
 
+    let endpoints = vec![copy.address.clone(), cluster.endpoint(1)];
+    let both = copy.client().with_endpoints(endpoints);
     let commands: [&[&str]; 3] = [&["delete", "k"], &["get", "k"], &["member", "remove", "2"]];
     for command in commands {
-        let error = copy.client().run(command).unwrap().success().unwrap_err();
+        let error = both.run(command).unwrap().success().unwrap_err();
         let error = error.to_string();
         assert!(error.contains("two processes answer as node 3"), "{error}");
     }
 
-    // Without its original, the copy looks like a node that has moved.
+    // Without its original, a copy looks like a node that has moved.
     cluster.kill(3);
     cluster.put("other", "v");
+    copy.start(&cluster.bootstrap_list());
+    copy.wait_for_log("no member can reach this node");
     let client = copy.client().with_timeout(Duration::from_secs(3));
     wait_for_text("may be a copy", || {
         let delete = client.run(&["delete", "k"])?;
@@ -239,8 +243,10 @@ fn member_update_rejects_a_copy_while_its_original_runs() {
     copy.wait_for_log(REJECTED);
 
     // The status has a row for the copy, which does not hide the original.
+    let endpoints = vec![copy.address.clone(), cluster.endpoint(1)];
+    let both = copy.client().with_endpoints(endpoints);
     eventually("a row for each process", || {
-        let rows = copy.client().members()?;
+        let rows = both.members()?;
         anyhow::ensure!(rows.len() == 4, "{rows:?}");
         Ok(())
     });

@@ -23,6 +23,8 @@ pub(super) struct Node {
     is_behind_proxy: bool,
     /// Whether the machine accepts sockets, but the process does nothing.
     is_frozen: bool,
+    /// Whether the node names no members, as after its start.
+    withholds_members: bool,
     /// Why the node rejects all requests, if it does. It then announces no addresses.
     pub(super) exclusion: Option<&'static str>,
 }
@@ -38,6 +40,7 @@ impl Node {
             rtt_ms: 1,
             is_behind_proxy: false,
             is_frozen: false,
+            withholds_members: false,
             exclusion: None,
         }
     }
@@ -228,7 +231,7 @@ impl Network {
                 };
                 machine.set_process(connection, process);
                 machine.connected(now, connection, node.cluster);
-                if node.exclusion.is_some() {
+                if node.exclusion.is_some() || node.withholds_members {
                     return;
                 }
 
@@ -293,6 +296,10 @@ impl Network {
         });
         if let Some(reason) = node.exclusion {
             status.problems.push(ProblemKind::Other.with_text(reason));
+        }
+
+        if node.withholds_members {
+            return status;
         }
 
         for (id, address) in (1..).zip(MEMBERS) {
@@ -512,6 +519,19 @@ fn a_copy_whose_original_is_down_leads_no_write_to_the_other_members() {
     // The node has only moved, and now runs at its member address too.
     let moved = network.node("x:1").clone();
     network.with("b:1", moved).assert_served(write());
+}
+
+#[test]
+fn a_copy_that_names_the_members_only_later_is_still_checked() {
+    let mut network = Network::new(&["x:1"]).with("x:1", Node::copy_of(2));
+    network.nodes.remove("b:1");
+    network.node("x:1").withholds_members = true;
+    network.script.put(TIMEOUT_MS);
+    network.advance(1000);
+
+    network.node("x:1").withholds_members = false;
+    let cause = network.assert_fails(write()).cause;
+    assert!(matches!(cause, Cause::PossibleCopy { .. }), "{cause}");
 }
 
 #[test]

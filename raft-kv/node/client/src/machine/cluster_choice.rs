@@ -84,6 +84,8 @@ enum Origin {
     /// No given endpoint has sent its status.
     #[default]
     Unknown,
+    /// Each one that has withholds the members, as a node does while it may be a copy itself.
+    Withheld,
     /// Each one that has is not its node's member address, so the node may be a copy. The fields
     /// describe the last one.
     PossibleCopy {
@@ -101,6 +103,9 @@ impl Origin {
         let mut members = status.members.iter();
         let own = members.find(|m| (m.id, m.incarnation) == (status.id, status.incarnation));
         match own {
+            None if status.members.is_empty() && status.leader.is_none() && !status.is_leader() => {
+                Self::Withheld
+            }
             Some(own) if own.address != endpoint && !status.is_leader() => Self::PossibleCopy {
                 node: status.id,
                 endpoint: endpoint.to_owned(),
@@ -271,7 +276,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.has_cluster_to_choose(comparison)
                     || self.is_waiting_for_addresses(comparison, now)
                     || self.compared_duplicates(comparison).is_some()
-                    || self.possible_copy_failure().is_some()
+                    || self.is_connected_beyond_endpoints()
             }
         }
     }
@@ -312,11 +317,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return None;
         };
 
-        let has_led_elsewhere = self
-            .endpoints
-            .iter()
-            .any(|other| !other.is_configured && other.connection().is_some());
-        if !has_led_elsewhere || self.are_addresses_verified(comparison) {
+        if !self.is_connected_beyond_endpoints() || self.are_addresses_verified(comparison) {
             return None;
         }
         Some(Cause::PossibleCopy {
@@ -465,6 +466,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     fn has_cluster_to_choose(&self, comparison: &Comparison) -> bool {
         match comparison.origin {
             Origin::PossibleCopy { .. } => self.are_addresses_verified(comparison),
+            Origin::Withheld => false,
             Origin::Unknown | Origin::Member => comparison.first_address.is_some(),
         }
     }
@@ -520,6 +522,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let addresses = comparison.addresses_of(endpoint);
             addresses.filter(|address| **address != endpoint.address)
         })
+    }
+
+    fn is_connected_beyond_endpoints(&self) -> bool {
+        let mut endpoints = self.endpoints.iter();
+        endpoints.any(|endpoint| !endpoint.is_configured && endpoint.connection().is_some())
     }
 
     fn given_endpoints(&self) -> impl Iterator<Item = &Endpoint<P::Error>> {
