@@ -62,7 +62,8 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
         ProblemKind::TlsMismatch => "check --tls-dir of both nodes".into(),
         ProblemKind::InitialMembersDiffer => "check --cluster".into(),
         ProblemKind::RestoredDifferently => {
-            "give `raft-kv restore` the same file, --revision-jump and --open-access".into()
+            "give `raft-kv restore` the same file, --revision-jump, --open-access and --keep-leases"
+                .into()
         }
         ProblemKind::NotAMember => "use `raft-cli member add`; if the cluster is not formed yet, \
             start this node with --cluster instead of --join; if all nodes have lost their data, \
