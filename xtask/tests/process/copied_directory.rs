@@ -1,4 +1,4 @@
-//! Copies of data directories run beside their originals. See `docs/reference/addresses.md`.
+//! Copies of data directories run beside their originals. See `docs/reference/guarantees.md`.
 
 use std::path::PathBuf;
 use std::time::Duration;
