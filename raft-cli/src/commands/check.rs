@@ -53,7 +53,7 @@ async fn accept_divergence(context: &mut Context) -> Outcome {
         context.output.write_json(&json!({ "accepted": true }))?;
     } else {
         context.output.write_line(format_args!(
-            "the divergence that the members know now no longer stops writes; nothing was repaired"
+            "writes resume, and no difference between these members stops them until they have agreed again; nothing was repaired"
         ))?;
     }
     Ok(())

@@ -94,7 +94,7 @@ impl Client {
     }
 
     /// Lets the cluster accept writes again although its members differ and no majority agrees. This
-    /// covers the divergence that the members know now, and repairs nothing.
+    /// lasts until the members that differ now agree again, and repairs nothing.
     ///
     /// # Errors
     /// See [`AdminError`].

@@ -346,7 +346,7 @@ impl<P: Protocol> NodeControl<P> {
     }
 
     /// Lets the cluster accept commands again although outputs differ and no majority agrees. This
-    /// covers the divergence that the members know now, and repairs nothing.
+    /// lasts until the members that differ now agree again, and repairs nothing.
     ///
     /// # Errors
     /// See [`NodeError`].

@@ -262,11 +262,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         self.unapplied.end_round();
         self.backlog.update_stalled(self.has_backlog(), &self.local);
-        // Stop the state machine's clock while a leader is blocked, stalled or outvoted, because
-        // its clients cannot renew their leases.
+        // Stop the state machine's clock while a leader is blocked or stalled, because its clients
+        // cannot renew their leases. After a verdict, timers must not act on a doubtful state.
         let rejects_writes = self.backend.status().is_blocked
             || self.backlog.is_stalled()
-            || self.local.verdict == Some(Verdict::Outvoted);
+            || self.local.verdict.is_some();
         self.machine_clock
             .record_request_acceptance(self.accepts_requests() && !rejects_writes);
 

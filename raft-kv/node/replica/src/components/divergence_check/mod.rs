@@ -154,7 +154,7 @@ impl DivergenceCheck {
                 .min(ticks_in(REPORT_INTERVAL_MAX));
 
         self.update_members(local);
-        self.update_outvoted_members(local);
+        self.update_outvoted_members(B::HAS_EXACT_STATE_HASH, local);
         self.update_verdict(B::HAS_EXACT_STATE_HASH, local);
         self.send_reports(backend, local, out);
 
@@ -202,7 +202,7 @@ impl DivergenceCheck {
         {
             recorded.outvoted_node = reported.outvoted_node;
         }
-        self.update_outvoted_members(local);
+        self.update_outvoted_members(B::HAS_EXACT_STATE_HASH, local);
         self.update_verdict(B::HAS_EXACT_STATE_HASH, local);
     }
 
@@ -263,11 +263,10 @@ impl DivergenceCheck {
     }
 
     /// Decides which members are outvoted, and updates the divergence that this node reports.
-    fn update_outvoted_members(&mut self, local: &LocalNode) {
+    fn update_outvoted_members(&mut self, has_exact_state_hash: bool, local: &LocalNode) {
         let mut is_outvoted = false;
         for (member, mut difference) in self.differences().collect::<Vec<_>>() {
-            let agrees = |witness: &PeerComparison| witness.agrees_at_divergence(difference);
-            if self.has_majority_against(member, local, agrees) {
+            if self.has_majority_against(member, difference, has_exact_state_hash, local) {
                 // Tell the member at once, because it serves clients until it knows.
                 if difference.outvoted_node.is_none() {
                     self.report_at_ticks = local.now_ticks;
@@ -305,18 +304,28 @@ impl DivergenceCheck {
     }
 
     /// Whether a majority of the voters independently agrees with this node, and not with
-    /// `against`. `agrees` tells whether a peer agrees.
+    /// `against`.
     fn has_majority_against(
         &self,
         against: MemberId,
+        difference: Difference,
+        has_exact_state_hash: bool,
         local: &LocalNode,
-        agrees: impl Fn(&PeerComparison) -> bool,
     ) -> bool {
         let against = &self
             .peers
             .get(&against)
             .expect("the diverging member is a peer")
             .comparison;
+
+        // Without an exact hash, equal outputs suffice, because equal states may seem to differ.
+        let output_index = against
+            .outputs_differed_at
+            .filter(|_| !has_exact_state_hash);
+        let agrees = |witness: &PeerComparison| {
+            witness.agrees_at_divergence(difference)
+                || output_index.is_some_and(|index| witness.has_equal_outputs_at(index))
+        };
 
         let mut agreeing: Vec<NodeId> = Vec::new();
         if !against.may_have_inherited_difference(local.hashes.copied_at.0) {

@@ -10,9 +10,11 @@ use crate::wire::{Difference, HashReport};
 #[derive(Debug, Default)]
 pub(super) struct PeerComparison {
     /// The XOR of both members' [`HashReport::run_id`], which changes when either resets its
-    /// hashes. The next three fields are then reset too.
+    /// hashes. The next four fields are then reset too.
     run_ids_xor: u64,
     output_offset: Option<OutputSumOffset>,
+    /// The first index at which the two members' outputs were seen to differ.
+    pub(super) outputs_differed_at: Option<u64>,
     /// The highest index at which the two members' states were compared.
     pub(super) states_compared_at: u64,
     /// The highest index at which the two members' states were equal.
@@ -79,6 +81,7 @@ impl PeerComparison {
                 Some(known) if index <= known.index => continue,
                 Some(known) if value != known.value => {
                     self.record_difference(known.index, index, Some(self.run_ids_xor));
+                    self.outputs_differed_at.get_or_insert(index);
                 }
                 _ => {}
             }
@@ -160,6 +163,15 @@ impl PeerComparison {
             _ => self.states_equal_at >= third.first_seen,
         };
         self.difference.is_none() && has_compared
+    }
+
+    /// Whether this peer has had this node's outputs around `index`. Its state may still serialize
+    /// differently.
+    pub(super) fn has_equal_outputs_at(&self, index: u64) -> bool {
+        let covers_index =
+            |outputs: OutputSumOffset| outputs.since < index && outputs.index >= index;
+        let is_only_state = |difference: Difference| difference.output_runs_xor.is_none();
+        self.output_offset.is_some_and(covers_index) && self.difference.is_none_or(is_only_state)
     }
 
     /// Whether this peer has had this node's state at `index` or later, and does not differ now.

@@ -409,3 +409,37 @@ fn restart_of_a_diverged_member_makes_a_scan_due_at_once() {
 
     assert!(members.checks[0].is_scan_due(leader));
 }
+
+#[test]
+fn acceptance_does_not_readmit_an_outvoted_member_after_a_restart() {
+    let mut members = CheckedCluster::new();
+    members.apply(10, [1, 1, 2]);
+    members.consequences();
+
+    members.restart_all();
+    members.scan([7, 7, 9]);
+    members.accept_divergence();
+    assert_eq!(members.consequences()[2], Some(Verdict::Outvoted));
+}
+
+#[test]
+fn member_and_its_database_copy_keep_accepting_writes_beside_a_third_that_differs() {
+    let mut members = CheckedCluster::new();
+    members.apply(1, [1, 1, 1]);
+    members.copy_state(1);
+
+    members.apply(1, [1, 1, 2]);
+    members.scan([7, 7, 9]);
+    assert_eq!(members.consequences()[..2], [None, None]);
+}
+
+#[test]
+fn equal_outputs_outvote_a_member_although_all_states_serialize_differently() {
+    let mut members = CheckedCluster::new();
+    members.scan([7, 8, 9]);
+    members.apply(1, [1, 1, 2]);
+    assert_eq!(
+        members.consequences(),
+        [None, None, Some(Verdict::Outvoted)]
+    );
+}

@@ -105,31 +105,36 @@ impl DivergenceCheck {
             return false;
         }
 
-        // A voter that has missed the output outvotes nobody, but its equal state lets writes go on.
-        !self.has_majority_against(member, local, |witness| {
-            witness.has_equal_state_since(difference.first_seen)
-        })
+        // A voter that has missed the output, or has copied its database, outvotes nobody. But its
+        // equal state lets writes go on.
+        !self.has_equal_majority_since(difference.first_seen, local)
     }
 
-    /// Forgets the verdict from before the start once a majority has this node's state, or an
-    /// operator has accepted the divergence.
+    /// Whether a majority of the voters has had this node's state at `index` or later.
+    fn has_equal_majority_since(&self, index: u64, local: &LocalNode) -> bool {
+        let voters = local.core().membership().voters();
+        let equal_peers = self.peers.iter().filter_map(|(member, peer)| {
+            let is_equal = peer.comparison.has_equal_state_since(index);
+            is_equal.then_some(member.node)
+        });
+
+        let equal = equal_peers.chain([local.me().node]);
+        equal.filter(|node| voters.contains(node)).count() > voters.len() / 2
+    }
+
+    /// Forgets the verdict from before the start once a majority has this node's state. An operator
+    /// can also accept a divergence without a majority, but not the state of an outvoted node.
     fn review_remembered_verdict(&mut self, local: &LocalNode) {
-        let Some(RememberedVerdict { log_end, .. }) = &mut self.remembered else {
+        let Some(RememberedVerdict { verdict, log_end }) = &mut self.remembered else {
             return;
         };
         // A new leader may have truncated the log.
         *log_end = local.core().last().index.min(*log_end);
         let log_end = *log_end;
 
-        let voters = local.core().membership().voters();
-        let equal_peers = self.peers.iter().filter_map(|(member, peer)| {
-            let is_equal = peer.comparison.has_equal_state_since(log_end.0.max(1));
-            is_equal.then_some(member.node)
-        });
-        let equal = equal_peers.chain([local.me().node]);
-        let has_majority = equal.filter(|node| voters.contains(node)).count() > voters.len() / 2;
-
-        if has_majority || local.hashes.divergence_accepted_at > log_end {
+        let is_accepted =
+            *verdict == Verdict::NoMajority && local.hashes.divergence_accepted_at > log_end;
+        if is_accepted || self.has_equal_majority_since(log_end.0.max(1), local) {
             self.remembered = None;
         }
     }
