@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
-use raft_node_protocol::{AlarmKind, Availability, NodeStatus, ProblemKind};
+use raft_node_protocol::{AlarmKind, Availability, Exclusion, NodeStatus, ProblemKind};
 use raft_node_replica::Freshness;
 use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendMonitorRequest};
 use serde_json::json;
@@ -310,8 +310,12 @@ async fn check_health(site: &Arc<Site>, uri: &Uri) -> CheckResult {
         return Err(reason_with_status_advice(site, "replica divergence"));
     }
 
-    // Skip the read while the node catches up, because a restart by the probe would not help.
-    if is_serializable && state.availability == Availability::CatchingUp {
+    // Skip the read where a restart by the probe would not help.
+    let outlasts_restart = matches!(
+        state.availability,
+        Availability::CatchingUp | Availability::Excluded(Exclusion::Outvoted)
+    );
+    if is_serializable && outlasts_restart {
         return check_liveness(&site.liveness);
     }
 
