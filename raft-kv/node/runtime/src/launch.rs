@@ -462,6 +462,7 @@ fn replica_config(
 ) -> ReplicaConfig {
     let to_ticks = |time: Duration| time.div_duration_f64(TICK).round() as u64;
     ReplicaConfig {
+        listed_address: initial_members_of(config).remove(&NodeId(config.id)),
         replace_after_ticks: to_ticks(config.replace_after),
         readmit_after_ticks: config.readmit_after.map(to_ticks),
         divergence_check_ticks: Some(config.compare_interval.div_duration_f64(TICK) as u64),

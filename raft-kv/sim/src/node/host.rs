@@ -302,7 +302,10 @@ impl<A: App> World<A> {
             disk: raft_state,
         };
 
-        let config = self.replica_config();
+        let config = ReplicaConfig {
+            listed_address: self.initial_members().remove(&member.node),
+            ..self.replica_config()
+        };
         let file = snapshot.map(|(file, _)| file);
         let is_loaded = self.restore_state(host, &log, &backend_files, file, &mut backend)?
             && self.attach_files(host, &backend_files, start.disk.as_ref(), &mut backend)?;

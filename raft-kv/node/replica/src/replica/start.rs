@@ -40,6 +40,9 @@ pub const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
 pub struct ReplicaConfig {
     /// The settings of the core.
     pub core: Config,
+    /// The address of this node in its settings, if they list it. If the membership has another one,
+    /// the node has moved or is a copy.
+    pub listed_address: Option<String>,
     /// Limit on open writes. More are rejected as busy.
     pub writes_max: usize,
     /// Limit on open reads. More are rejected as busy.
@@ -84,6 +87,7 @@ impl ReplicaConfig {
 
         Self {
             core,
+            listed_address: None,
             writes_max: 1 << 16,
             reads_max: 1 << 16,
             backlog_bytes_max: 16 << 20,
@@ -123,19 +127,6 @@ pub enum ClusterOrigin {
     },
     /// Wait until the leader of an existing cluster adds this node.
     Join,
-}
-
-impl ClusterOrigin {
-    /// The address of `node` in the list of initial members, if there is a list.
-    fn listed_address(&self, node: NodeId) -> Option<&String> {
-        match self {
-            Self::Bootstrap(initial_members)
-            | Self::Restore {
-                initial_members, ..
-            } => initial_members.get(&node),
-            Self::Join => None,
-        }
-    }
 }
 
 /// The content of the data directory of a node that belongs to a cluster.
@@ -260,7 +251,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let hello_interval_ticks = config.core.heartbeat_ticks;
         let recorded = disk.as_ref().and_then(|disk| disk.recorded_members.clone());
 
-        let listed_address = origin.listed_address(member.node).cloned();
+        let listed_address = config.listed_address.clone();
 
         let phase = match (disk, origin) {
             // The cluster in the data directory takes precedence over the settings.
