@@ -171,6 +171,7 @@ mod tests {
         status.version = "0.1.0 \"x\"\\".into();
         status.role = NodeRole::Leader;
         status.state_max = 1 << 50;
+        status.spare_voters = Some(1);
         for id in 0..=peers {
             let mut member = MemberStatus::default();
             member.id = id;
