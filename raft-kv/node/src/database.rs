@@ -206,7 +206,7 @@ impl<D: Database> DatabaseHandle<D> {
 
     /// Like [`read`](Self::read), but the result may be stale. This contacts no other node and
     /// waits for no command, so it also works without a leader. After a start, it waits until the
-    /// node has caught up with the leader if there is one. It fails on a removed node.
+    /// node has caught up with a leader. It fails on a removed or outvoted node.
     ///
     /// On a follower, even a command that this handle has just completed may be missing.
     ///

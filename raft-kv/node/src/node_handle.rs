@@ -151,7 +151,7 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// Reads this node's local state, which may be stale. This contacts no other node, so it also
     /// works without a leader. After a start, it waits until the node has applied its log, and has
-    /// caught up with the leader if there is one. It fails on a removed node.
+    /// caught up with the leader if there is one. It fails on a removed or outvoted node.
     ///
     /// On a follower, even a command that this handle has just completed may be missing.
     ///
@@ -166,9 +166,7 @@ impl<M: StateMachine> NodeHandle<M> {
         F: FnOnce(&M) -> T + Send + 'static,
     {
         self.handle
-            .read_with(Freshness::Stale, |backend| {
-                inspect(downcast_machine(backend))
-            })
+            .read_replayed(|backend| inspect(downcast_machine(backend)))
             .await
     }
 

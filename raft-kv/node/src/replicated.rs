@@ -103,7 +103,7 @@ impl<T: State> Replicated<T> {
 
     /// Reads this node's local state, which may be stale. This contacts no other node, so it also
     /// works without a leader. After a start, it waits until the node has applied its log, and has
-    /// caught up with the leader if there is one. It fails on a removed node.
+    /// caught up with the leader if there is one. It fails on a removed or outvoted node.
     ///
     /// On a follower, even a command that this handle has just completed may be missing.
     ///

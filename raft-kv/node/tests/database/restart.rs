@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use raft_node::testing::ClusterError;
 use raft_node::{DirectoryError, ProblemKind, StartError, StateKind};
@@ -43,7 +44,7 @@ async fn unsynced_database_changes_are_replayed_from_the_log_after_a_power_cut()
 }
 
 #[tokio::test]
-async fn a_node_without_a_quorum_replays_committed_commands_and_serves_local_reads() {
+async fn a_restarted_node_serves_local_reads_only_after_it_has_caught_up() {
     let mut cluster = Cluster::new(2).without_compaction().started().await;
     cluster.increment(0).await;
     cluster.assert_counts().await;
@@ -53,8 +54,12 @@ async fn a_node_without_a_quorum_replays_committed_commands_and_serves_local_rea
     cluster.start(0).await;
 
     // The log need not know that its last entry is committed.
-    let found = cluster.node(0).read_local(count).await.unwrap();
-    assert!((1..=2).contains(&found), "{found}");
+    let impatient = cluster.node(0).timeout(Duration::from_millis(200));
+    let error = impatient.read_local(count).await.unwrap_err().to_string();
+    assert!(error.contains("not applied"), "{error}");
+
+    cluster.start(1).await;
+    assert_eq!(cluster.node(0).read_local(count).await.unwrap(), 2);
 }
 
 /// The commands in progress are sent again, and the other nodes may be beyond the log meanwhile.

@@ -11,7 +11,7 @@
 //! A node starts from its last snapshot, and its disk may lack the last commit index. So only a
 //! leader can tell it when its state is as new as before the start.
 
-use raft_core::{Index, NodeId, Raft, RoleName};
+use raft_core::{Index, NodeId, Raft, RoleName, repair};
 use raft_node_protocol::{Availability, Exclusion};
 
 use super::LocalNode;
@@ -21,6 +21,9 @@ use crate::ContactedNode;
 /// For how many election timeouts no member must have sent anything, before a node concludes that
 /// they ignore or refuse it. Even without a leader, members send a message in each timeout.
 const SILENCE_TIMEOUTS: u64 = 3;
+/// For how many election timeouts a node waits for a leader, before its application may read the
+/// replayed state. That is enough for an election.
+const LEADER_WAIT_TIMEOUTS: u32 = 2;
 
 /// What a node has learned since its start about its standing in the cluster.
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,6 +79,19 @@ impl Standing {
         } else {
             Availability::CatchingUp
         }
+    }
+
+    /// Whether a node that has found no leader since its start has applied all that it knows to be
+    /// committed. No client gets that state, but the node's own application can ask for it.
+    pub(crate) fn has_replayed_without_leader(&self, local: &LocalNode) -> bool {
+        let has_replayed = local.raft().is_some_and(|raft| {
+            let is_member = raft.membership().contains(local.me());
+            is_member && repair::claim(raft).is_none() && local.applied >= raft.commit()
+        });
+        has_replayed
+            && self.exclusion(local).is_none()
+            && self.contact == Contact::Ordinary
+            && local.is_leaderless_for(LEADER_WAIT_TIMEOUTS)
     }
 
     /// Why the node rejects all requests, if it does.

@@ -111,6 +111,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.standing.availability(&self.local)
     }
 
+    /// Whether the node has no leader, but has applied all that it knows to be committed.
+    #[must_use]
+    pub fn has_replayed_without_leader(&self) -> bool {
+        self.standing.has_replayed_without_leader(&self.local)
+    }
+
     /// Whether the node may tell clients the addresses of the members.
     #[must_use]
     pub fn may_announce_addresses(&self) -> bool {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use raft_core::{LogId, NodeId, Status, Term};
+use raft_core::{Index, LogId, NodeId, Status, Term};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::access::Caller;
@@ -37,6 +37,9 @@ pub(crate) enum LoopRequest<S: Service> {
         term: Term,
         write: Write<ProtocolOf<S>>,
     },
+    /// A stale read of the node's own application, which also accepts the state of a node that has
+    /// found no leader since its start.
+    ReadReplayed(ReadCallback<S>),
     Stream(StreamRequest<S>),
     Status(StatusRequest<S>),
     /// Take an image of the state for a backup, if that state gives the caller permission.
@@ -195,6 +198,18 @@ impl<P: Protocol> WriteWaiter<P> {
             Self::WithPermit(write, _permit) => write.into_responder(),
             Self::Internal(_) => Err(self),
         }
+    }
+}
+
+/// Creates a read of this process, which needs no permission.
+pub(crate) fn internal_read<S: Service>(
+    freshness: Freshness,
+    read: ReadCallback<S>,
+) -> ReadRequest<ReadWaiter<S>> {
+    ReadRequest {
+        freshness,
+        min_applied: Index::ZERO,
+        waiter: ReadWaiter::Internal(read),
     }
 }
 

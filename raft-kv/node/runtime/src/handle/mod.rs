@@ -18,14 +18,14 @@ use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
 use raft_node_protocol::{Protocol, RequestError};
-use raft_node_replica::{Exit, Freshness, NotApplied, ReadRequest};
+use raft_node_replica::{Exit, Freshness, NotApplied};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::any_service::AnyService;
 use crate::clients::in_process::LocalClients;
-use crate::clients::node_loop_requests::{LoopRequest, ReadWaiter, RequestQueue};
+use crate::clients::node_loop_requests::{LoopRequest, ReadCallback, RequestQueue, internal_read};
 use crate::config::NodeConfig;
 use crate::launch::{Application, RunningNode, StartError, launch};
 use crate::lifecycle::Lifecycle;
@@ -183,6 +183,32 @@ impl<S: Service> Handle<S> {
     pub async fn read_with<T, F>(
         &self,
         freshness: Freshness,
+        inspect: F,
+    ) -> Result<T, HandleError<S>>
+    where
+        T: Send + 'static,
+        F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
+    {
+        let request = |read| LoopRequest::Batch {
+            writes: Vec::new(),
+            reads: vec![internal_read(freshness, read)],
+        };
+        self.retry_read(request, inspect).await
+    }
+
+    /// Makes a stale read, which also works if the node has found no leader since its start.
+    pub async fn read_replayed<T, F>(&self, inspect: F) -> Result<T, HandleError<S>>
+    where
+        T: Send + 'static,
+        F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
+    {
+        self.retry_read(LoopRequest::ReadReplayed, inspect).await
+    }
+
+    /// Sends the read that `request` builds, until it is served or the handle's timeout has passed.
+    async fn retry_read<T, F>(
+        &self,
+        request: impl Fn(ReadCallback<S>) -> LoopRequest<S> + Copy,
         mut inspect: F,
     ) -> Result<T, HandleError<S>>
     where
@@ -191,7 +217,7 @@ impl<S: Service> Handle<S> {
     {
         let deadline = self.deadline();
         loop {
-            let attempt = timeout_at(deadline, self.try_read(freshness, inspect)).await;
+            let attempt = timeout_at(deadline, self.try_read(request, inspect)).await;
             match attempt {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err(Some((unused_inspect, reason)))) => {
@@ -213,7 +239,7 @@ impl<S: Service> Handle<S> {
     /// node has stopped.
     async fn try_read<T, F>(
         &self,
-        freshness: Freshness,
+        request: impl Fn(ReadCallback<S>) -> LoopRequest<S>,
         inspect: F,
     ) -> Result<T, Option<(F, NotApplied)>>
     where
@@ -221,7 +247,7 @@ impl<S: Service> Handle<S> {
         F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
     {
         let (sender, reply) = oneshot::channel();
-        let waiter = ReadWaiter::<S>::Internal(Box::new(move |backend| {
+        let request = request(Box::new(move |backend| {
             // Catch a panic in `inspect` and pass it to the caller, so that it does not end the
             // node.
             let _ = sender.send(match backend {
@@ -230,16 +256,11 @@ impl<S: Service> Handle<S> {
             });
         }));
 
-        let batch = LoopRequest::Batch {
-            writes: Vec::new(),
-            reads: vec![ReadRequest {
-                freshness,
-                min_applied: Index::ZERO,
-                waiter,
-            }],
-        };
-
-        self.channels.requests.send(batch).await.map_err(|_| None)?;
+        self.channels
+            .requests
+            .send(request)
+            .await
+            .map_err(|_| None)?;
         let result: Result<Result<T, Box<dyn Any + Send>>, (F, NotApplied)> =
             reply.await.map_err(|_| None)?;
 

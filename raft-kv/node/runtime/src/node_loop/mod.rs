@@ -39,13 +39,16 @@ use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{Advisor, Availability, Exclusion, Header};
 use raft_node_replica::ticks::{ticks_in, ticks_to_duration};
 use raft_node_replica::{
-    Action, Corruption, DiskEvent, Exit, PeerEvent, PeerMessage, SessionBackend, WriteFailure,
+    Action, Corruption, DiskEvent, Exit, Freshness, PeerEvent, PeerMessage, SessionBackend,
+    WriteFailure,
 };
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, sleep_until};
 
-use crate::clients::node_loop_requests::{ChangeOutcome, LoopRequest, ReadWaiter, WriteWaiter};
+use crate::clients::node_loop_requests::{
+    ChangeOutcome, LoopRequest, ReadWaiter, WriteWaiter, internal_read,
+};
 use crate::clients::response::response_header;
 use crate::clients::{Clients, ConnectionCloser};
 use crate::cluster_retirement::RetirementNotifiers;
@@ -370,6 +373,13 @@ impl<S: Service> NodeLoop<S> {
                 } => {
                     all_writes.append(&mut writes);
                     all_reads.append(&mut reads);
+                }
+                LoopRequest::ReadReplayed(read) => {
+                    if self.node.replica.has_replayed_without_leader() {
+                        read(Ok(self.node.replica.backend()));
+                    } else {
+                        all_reads.push(internal_read(Freshness::Stale, read));
+                    }
                 }
                 LoopRequest::WriteInTerm { term, write } => {
                     // Check the term here. It cannot change before the proposal below.

@@ -86,8 +86,6 @@ fn backup_request() -> (Request, oneshot::Receiver<BackupResult>) {
 
 async fn start_node(dir: &Path) -> RunningNode<AnyService> {
     let config = NodeConfig {
-        // After a few election timeouts without a leader, the node would serve reads before it has
-        // a state.
         election_timeout: Duration::from_secs(60),
         segment_bytes: 1 << 20,
         listen: "127.0.0.1:0".into(),
