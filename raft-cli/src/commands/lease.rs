@@ -73,9 +73,7 @@ pub(super) async fn lease(context: &mut Context, command: LeaseCommand) -> Outco
 
 async fn grant(context: &mut Context, ttl: Duration) -> Outcome {
     let lease = context.client().grant(ttl).await?;
-    let ttl = lease.ttl();
-    // Keep only the id, because dropping the `Lease` would revoke it when this command ends.
-    let id = lease.into_id();
+    let (id, ttl) = (lease.id(), lease.ttl());
     let json = lease_json(id, ttl);
     Ok(context.output.write_result(format_lease_id(id), &json)?)
 }
@@ -228,13 +226,11 @@ pub(super) async fn clean_up_after_failed_write(
     lease: Option<Lease>,
     error: &WriteError,
 ) {
-    match lease {
-        // Keep the lease if the write's outcome is unknown, because the write may still be applied.
-        Some(lease) if error.maybe_applied() => {
-            let _ = lease.into_id();
-        }
-        Some(lease) => revoke_unused(context, lease).await,
-        None => {}
+    // Keep the lease if the write's outcome is unknown, because the write may still be applied.
+    if let Some(lease) = lease
+        && !error.maybe_applied()
+    {
+        revoke_unused(context, lease).await;
     }
 }
 

@@ -123,8 +123,7 @@ pub(super) fn print_written(
     with_previous: bool,
     lease: Option<Lease>,
 ) -> Outcome {
-    // Keep only the lease's TTL and id, because dropping the `Lease` would revoke it.
-    let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
+    let lease = lease.map(|lease| (lease.ttl(), lease.id()));
     let output = &mut context.output;
 
     if output.is_json() {

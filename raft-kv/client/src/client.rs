@@ -6,7 +6,6 @@ use std::time::Duration;
 use raft_kv_api::Kv;
 use tokio::time::{Instant, timeout_at};
 
-use crate::lease::ScopedLeases;
 use crate::pending_releases::PendingReleases;
 use crate::request_machine::{ReadsAndWatches, RequestOutcome, Submission};
 use crate::{ConnectError, Options};
@@ -40,7 +39,6 @@ use crate::{ConnectError, Options};
 pub struct Client {
     pub(crate) inner: raft_node_client::Client<Kv, ReadsAndWatches>,
     pub(crate) pending_releases: PendingReleases,
-    pub(crate) scoped_leases: ScopedLeases,
 }
 
 impl Client {
@@ -67,7 +65,6 @@ impl Client {
         Client {
             inner,
             pending_releases: PendingReleases::default(),
-            scoped_leases: ScopedLeases::default(),
         }
     }
 
@@ -75,7 +72,6 @@ impl Client {
         Client {
             inner,
             pending_releases: self.pending_releases.clone(),
-            scoped_leases: self.scoped_leases.clone(),
         }
     }
 
@@ -96,11 +92,11 @@ impl Client {
         self.inner.endpoints()
     }
 
-    /// Waits until the locks and leases that were dropped are released, and then ends the session
+    /// Waits until the locks that were dropped are released, and then ends the session
     /// of this client, unless it has open requests. Takes at most the client's timeout.
     ///
     /// Call this before the application exits. Otherwise a lock that was just dropped may stay held
-    /// until its lease expires. Locks and leases that have not been dropped are not affected.
+    /// until its lease expires. Locks that have not been dropped are not affected.
     pub async fn close(&self) {
         let deadline = self.deadline();
         // If the releases time out, their leases expire instead.

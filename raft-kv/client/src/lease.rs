@@ -7,8 +7,7 @@
 //! The client counts the time to live from its *request*, and subtracts 2 % for the difference
 //! between the clocks. So the lease ends here before it ends in the cluster.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,36 +60,9 @@ pub struct Revoked {
     pub revision: Revision,
 }
 
-/// The leases that end when their [`Lease`] is dropped or lost. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ScopedLeases(Arc<Mutex<HashMap<LeaseId, Owner>>>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Owner {
-    Caller,
-    Lock,
-}
-
-impl ScopedLeases {
-    pub(crate) fn insert(&self, lease: LeaseId, owner: Owner) {
-        self.owners().insert(lease, owner);
-    }
-
-    /// Lets a lease outlive its [`Lease`], unless a lock has granted it for itself.
-    pub(crate) fn detach(&self, lease: LeaseId) {
-        let mut owners = self.owners();
-        if owners.get(&lease) == Some(&Owner::Caller) {
-            owners.remove(&lease);
-        }
-    }
-
-    fn owners(&self) -> MutexGuard<'_, HashMap<LeaseId, Owner>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// A lease that the client keeps alive, with three renewals per time to live (TTL). Dropping it
-/// revokes the lease in the background, and [`Client::close`] waits for that.
+/// only stops the renewals, so its keys stay until the TTL has passed. [`Lease::revoke`] deletes them
+/// at once.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -105,42 +77,40 @@ impl ScopedLeases {
 /// # }
 /// ```
 #[derive(Debug)]
-#[must_use = "the lease is revoked as soon as it is dropped, also by `let _ =`; bind it to a name"]
+#[must_use = "the renewals stop as soon as the lease is dropped, also by `let _ =`; bind it to a name"]
 pub struct Lease {
     id: LeaseId,
     ttl: Duration,
     client: Client,
     clock: Arc<LeaseClock>,
-    /// Tells the renewal task to revoke the lease. Dropping the sender only stops the renewals.
+    /// Dropping this sender stops the renewals. A message makes the renewal task revoke the lease.
     /// `None` in a [non-owning handle](Lease::non_owning_handle).
-    revoke: Option<oneshot::Sender<ReleaseGuard>>,
+    renewals: Option<oneshot::Sender<ReleaseGuard>>,
+    owner: Owner,
+}
+
+/// For whom a lease was granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// Only the caller revokes the lease, because it may have given the id to others.
+    Caller,
+    /// A lock revokes its lease when it is dropped or lost, so that the next client need not wait.
+    Lock,
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(revoke) = self.revoke.take()
-            && self
-                .client
-                .scoped_leases
-                .owners()
-                .remove(&self.id)
-                .is_some()
+        if let Some(renewals) = self.renewals.take()
+            && self.owner == Owner::Lock
         {
             // Ignore a send error: the renewal task has already ended if the lease was lost.
-            let _ = revoke.send(self.client.pending_releases.begin());
+            let _ = renewals.send(self.client.pending_releases.begin());
         }
     }
 }
 
 impl Lease {
-    /// The id of the lease. To keep the lease without the `Lease`, call
-    /// [`into_id`](Lease::into_id) instead.
-    ///
-    /// If you pass the id to [`lease_id`](crate::Put::lease_id),
-    /// [`then_put_with_lease_id`](crate::Transaction::then_put_with_lease_id) or
-    /// [`detached_id`](crate::Acquire::detached_id) of the client that has granted the lease, it
-    /// outlives the `Lease` too. Dropping the `Lease` then only stops the renewals. The lease
-    /// that a [`Lock`](crate::Lock) has granted for itself still ends with that lock.
+    /// The id of the lease.
     #[must_use]
     pub fn id(&self) -> LeaseId {
         self.id
@@ -214,8 +184,7 @@ impl Lease {
     }
 
     fn stop_renewing(&mut self) {
-        self.revoke = None;
-        self.client.scoped_leases.owners().remove(&self.id);
+        self.renewals = None;
     }
 
     /// Returns a handle that observes the lease, but neither keeps it alive nor revokes it when
@@ -226,7 +195,8 @@ impl Lease {
             ttl: self.ttl,
             client: self.client.clone(),
             clock: self.clock.clone(),
-            revoke: None,
+            renewals: None,
+            owner: self.owner,
         }
     }
 
@@ -342,6 +312,7 @@ async fn renew_until_dropped(
     client: Client,
     id: LeaseId,
     ttl: Duration,
+    owner: Owner,
     clock: Arc<LeaseClock>,
     mut requested_at: Duration,
     mut revoke: oneshot::Receiver<ReleaseGuard>,
@@ -381,17 +352,14 @@ async fn renew_until_dropped(
                 clock.remaining().is_zero()
             }
         };
-        if is_lost {
-            // Another process may renew a lease whose id was passed on.
-            if !client.scoped_leases.owners().contains_key(&id) {
-                return clock.mark_lost();
-            }
-            break client.pending_releases.begin();
+        match (is_lost, owner) {
+            (false, _) => {}
+            (true, Owner::Caller) => return clock.mark_lost(),
+            (true, Owner::Lock) => break client.pending_releases.begin(),
         }
     };
 
-    // The holder has dropped or lost the lease. Mark the lease and its locks as lost. Then revoke
-    // it, so that other clients need not wait until it expires.
+    // A lock was dropped or lost. Mark it as lost here before another client can get it.
     clock.mark_lost();
     let _ = client.timeout(ttl.min(REVOKE_TIMEOUT)).revoke(id).await;
 }
@@ -404,13 +372,14 @@ impl Client {
     /// # Errors
     /// See [`WriteError`]. If the lease was granted nevertheless, it expires.
     pub async fn grant(&self, ttl: Duration) -> Result<Lease, WriteError> {
-        self.grant_with_client(ttl, self).await
+        self.grant_for(Owner::Caller, ttl, self).await
     }
 
     /// Like [`grant`](Self::grant), but sends the request with `request_client`, whose deadline
     /// applies.
-    pub(super) async fn grant_with_client(
+    pub(super) async fn grant_for(
         &self,
+        owner: Owner,
         ttl: Duration,
         request_client: &Client,
     ) -> Result<Lease, WriteError> {
@@ -445,17 +414,17 @@ impl Client {
         }
 
         let clock = Arc::new(LeaseClock::new(requested_at + ttl_minus_drift_margin(ttl)));
-        let (revoke, revoke_receiver) = oneshot::channel();
-        self.scoped_leases.insert(id, Owner::Caller);
+        let (renewals, revoke) = oneshot::channel();
         // Remove the caller's deadline, because the renewal task outlives it.
         let client = self.without_deadline();
         tokio::spawn(renew_until_dropped(
             client.clone(),
             id,
             ttl,
+            owner,
             clock.clone(),
             requested_at,
-            revoke_receiver,
+            revoke,
         ));
 
         Ok(Lease {
@@ -463,7 +432,8 @@ impl Client {
             ttl,
             client,
             clock,
-            revoke: Some(revoke),
+            renewals: Some(renewals),
+            owner,
         })
     }
 

@@ -67,18 +67,15 @@ impl Put {
         self.only_if(lock.condition())
     }
 
-    /// Binds the key to a lease. The key is deleted when the lease expires, is revoked or is
-    /// dropped.
+    /// Binds the key to a lease. The key is deleted when the lease expires or is revoked.
     pub fn lease(mut self, lease: &Lease) -> Put {
         self.put.lease = lease.id();
         self
     }
 
     /// Like [`lease`](Put::lease), but for a lease that another process renews, or that should
-    /// simply expire. If this client has its [`Lease`], dropping that [no longer revokes](Lease::id)
-    /// it.
+    /// simply expire.
     pub fn lease_id(mut self, lease: LeaseId) -> Put {
-        self.client.scoped_leases.detach(lease);
         self.put.lease = lease;
         self
     }

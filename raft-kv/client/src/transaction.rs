@@ -124,15 +124,13 @@ impl Transaction {
     }
 
     /// Like [`then_put_with_lease`](Transaction::then_put_with_lease), but for a lease that another
-    /// process renews, or that should simply expire. If this client has its [`Lease`], dropping that
-    /// [no longer revokes](Lease::id) it.
+    /// process renews, or that should simply expire.
     pub fn then_put_with_lease_id(
         self,
         key: impl AsRef<[u8]>,
         value: impl IntoValue,
         lease: LeaseId,
     ) -> Transaction {
-        self.client.scoped_leases.detach(lease);
         self.then(put_step(key.as_ref(), value.into_value(), lease))
     }
 

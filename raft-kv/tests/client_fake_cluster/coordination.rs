@@ -155,7 +155,7 @@ async fn older_revisions_can_be_read_until_they_are_compacted() {
 
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
-async fn a_lease_and_its_keys_last_until_the_client_drops_the_lease() {
+async fn a_lease_and_its_keys_last_until_the_client_stops_renewing() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let lease = client.grant(SECOND).await.unwrap();

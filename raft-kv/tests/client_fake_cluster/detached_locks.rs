@@ -111,7 +111,7 @@ async fn a_detached_lock_keeps_the_lease_that_it_was_given() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_passed_by_its_id_outlives_its_handle() {
+async fn only_the_lease_of_a_lock_ends_when_it_is_dropped() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let grant = || client.grant(Duration::from_secs(3600));
@@ -121,9 +121,8 @@ async fn a_lease_that_is_passed_by_its_id_outlives_its_handle() {
     assert_eq!(held.lease, lease.id());
     drop(lease);
 
-    let lease = grant().await.unwrap();
-    client.put("put", "").lease_id(lease.id()).await.unwrap();
-    drop(lease);
+    let id = grant().await.unwrap().id();
+    client.put("put", "").lease_id(id).await.unwrap();
 
     let lease = grant().await.unwrap();
     let transaction = client

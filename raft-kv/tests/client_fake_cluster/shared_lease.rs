@@ -185,7 +185,7 @@ async fn all_locks_are_lost_before_their_lease_is_revoked() {
 
     // The revocation cannot be applied.
     cluster.set_leader(None);
-    drop(lease);
+    let _revocation = tokio::spawn(lease.revoke());
     with_timeout(holder.lost()).await;
     assert_eq!(
         with_timeout(waiter).await.unwrap().unwrap_err(),

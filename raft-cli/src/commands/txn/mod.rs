@@ -166,8 +166,7 @@ fn lease_fields_of_unleased_puts(steps: &mut [Step]) -> Vec<&mut LeaseId> {
 
 /// Prints the reply of a transaction. `lease` is the new lease of `--ttl`.
 fn print_transaction(context: &mut Context, reply: &Transacted, lease: Option<Lease>) -> Outcome {
-    // Keep only the lease's TTL and id, because dropping the `Lease` would revoke it.
-    let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
+    let lease = lease.map(|lease| (lease.ttl(), lease.id()));
 
     if context.output.is_json() {
         let mut object = transaction_json(reply);

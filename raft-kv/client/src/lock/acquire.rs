@@ -12,6 +12,7 @@ use super::contender::Contender;
 use super::detached::AcquireDetached;
 use super::shared_lease_key::{SharedLeaseKey, unique_queue_key};
 use super::{Lock, LockError};
+use crate::lease::Owner;
 use crate::lock_queue::{self, EnqueueOutcome, EnqueueRequest, LIMIT_MAX, LockStatus, Position};
 use crate::read::read;
 use crate::write::{WriteError, into_future, unexpected_reply, write};
@@ -62,10 +63,10 @@ impl Acquire {
     /// Binds the lock to an existing lease, instead of granting one. That saves a round trip, and
     /// many locks need only one renewal. The lease's time to live replaces [`ttl`](Self::ttl).
     ///
-    /// Releasing the lock leaves the lease alive. If the lease is lost, revoked or dropped, all its
-    /// locks are lost. If the lease [outlives its `Lease`](Lease::id), they are lost within the time
-    /// to live, even if the caller renews the lease. Two acquisitions of one lock exclude each other,
-    /// even with the same lease.
+    /// Releasing the lock leaves the lease alive. If the lease is lost or revoked, all its locks are
+    /// lost. If the [`Lease`] is dropped, they are lost within the time to live, even if the caller
+    /// renews the lease by its id. Two acquisitions of one lock exclude each other, even with the
+    /// same lease.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -140,9 +141,8 @@ impl Acquire {
     }
 
     /// Like [`detached`](Self::detached), but takes the id, as when an earlier process has granted
-    /// the lease. If this client has its [`Lease`], dropping that [no longer revokes](Lease::id) it.
+    /// the lease.
     pub fn detached_id(self, lease: LeaseId) -> AcquireDetached {
-        self.client.scoped_leases.detach(lease);
         AcquireDetached::new(self, lease)
     }
 
@@ -522,7 +522,7 @@ impl AcquireAttempt<'_> {
 
         let lease = self
             .client
-            .grant_with_client(self.acquire.ttl, self.request_client)
+            .grant_for(Owner::Lock, self.acquire.ttl, self.request_client)
             .await?;
 
         if let Some(previous_lease) = self.previous_lease {

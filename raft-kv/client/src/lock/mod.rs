@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::lease::Owner;
 use crate::watch::WatchError;
 use crate::write::{WriteError, WriteRejection};
 use crate::{Cause, Client, Lease};
@@ -139,10 +138,6 @@ impl Lock {
         lease: Lease,
         shared_key: Option<SharedLeaseKey>,
     ) -> Lock {
-        if shared_key.is_none() {
-            client.scoped_leases.insert(lease.id(), Owner::Lock);
-        }
-
         let own = holder.position().own_kv();
         let key = own.key.clone();
         let token = own.create_revision;
