@@ -11,7 +11,7 @@ use std::process::Stdio;
 
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use rustix::process::{Pid, test_kill_process_group};
+use rustix::process::{Pid, kill_process, test_kill_process_group};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -21,9 +21,7 @@ use crate::common::{WAIT_TIMEOUT, cli_command, wait_until};
 
 /// A delay that is longer than any test, in milliseconds.
 const FAR_FUTURE_MS: u64 = 600_000;
-/// Whether the command gets SIGTERM before SIGKILL when the holder is gone.
-const WITH_GRACE_PERIOD: &str = "with-grace-period";
-const AT_ONCE: &str = "at-once";
+
 /// Milliseconds since the machine started.
 fn boot_time_ms() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
@@ -51,22 +49,16 @@ impl Watchdog {
     /// milliseconds.
     fn start(script: &str, terminate_ms: u64, kill_ms: u64) -> Watchdog {
         let input = File::open("/dev/null").unwrap();
-        Watchdog::start_with(script, terminate_ms, kill_ms, WITH_GRACE_PERIOD, input)
+        Watchdog::start_with(script, terminate_ms, kill_ms, input)
     }
 
-    fn start_with(
-        script: &str,
-        terminate_ms: u64,
-        kill_ms: u64,
-        holder_gone_mode: &str,
-        input: impl AsFd,
-    ) -> Watchdog {
+    fn start_with(script: &str, terminate_ms: u64, kill_ms: u64, input: impl AsFd) -> Watchdog {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let process = Process::start(
             cli_command()
-                .args(["__lock-watchdog", holder_gone_mode, "sh", "-c", script])
+                .args(["__lock-watchdog", "sh", "-c", script])
                 .current_dir(folder.path())
                 .stdin(Stdio::from(OwnedFd::from(theirs)))
                 .process_group(0),
@@ -264,25 +256,49 @@ fn the_command_is_ended_when_the_lock_holder_disconnects() {
     }
 }
 
-/// The holder ran under another lock, and was killed when that lock was about to expire.
+/// Runs a job that ignores SIGTERM, and writes its process id to the file `job`.
+const JOB: &str = r#"sh -c 'trap "" TERM; echo $$ > new; mv new job; exec sleep 1000'"#;
+
+fn job_id(watchdog: &Watchdog) -> Pid {
+    let text = std::fs::read_to_string(watchdog.path("job")).unwrap();
+    Pid::from_raw(text.trim_end().parse().unwrap()).unwrap()
+}
+
 #[test]
-fn a_nested_command_is_killed_at_once_with_its_holder() {
-    let script = "trap 'echo > asked; sleep 1000' TERM; echo > ready; while :; do sleep 0.01; done";
-    let input = File::open("/dev/null").unwrap();
-    let mut watchdog =
-        Watchdog::start_with(script, FAR_FUTURE_MS, 2 * FAR_FUTURE_MS, AT_ONCE, input);
-    let group = watchdog.wait_for_process_group();
-    watchdog.wait_for_file("ready");
-    watchdog
-        .socket
-        .get_ref()
-        .shutdown(std::net::Shutdown::Write)
-        .unwrap();
-    assert_eq!(
-        watchdog.next_report(),
-        ended_report("Signaled", 9, "HolderGone")
-    );
-    assert!(is_group_gone(group));
+fn a_job_in_another_process_group_or_session_ends_before_the_lock_does() {
+    for wrapper in [
+        "timeout 1000",
+        "setsid --wait",
+        "timeout 1000 setsid --fork --wait",
+    ] {
+        for is_lock_lost in [false, true] {
+            let script = format!("{wrapper} {JOB}; echo done");
+            let mut watchdog = Watchdog::start(&script, FAR_FUTURE_MS, FAR_FUTURE_MS + 200);
+            watchdog.wait_for_process_group();
+            watchdog.wait_for_file("job");
+
+            if is_lock_lost {
+                watchdog.send(&deadlines_message(0, 0));
+            } else {
+                watchdog.forward_signal(Signal::TERM);
+            }
+
+            assert_eq!(watchdog.next_report()["Ended"]["gone"], true);
+            // Only a zombie may be left, and it has no command line.
+            let job = job_id(&watchdog);
+            let command_line = std::fs::read(format!("/proc/{job}/cmdline"));
+            assert_eq!(command_line.unwrap_or_default(), b"", "{wrapper}");
+        }
+    }
+}
+
+#[test]
+fn a_daemon_outlives_the_command() {
+    let script = format!("setsid --fork {JOB}; while [ ! -e job ]; do sleep 0.01; done");
+    let (mut watchdog, _) = Watchdog::start_and_wait_for_file(&script, "job");
+
+    assert_eq!(watchdog.next_report(), ended_report("Exited", 0, "Exit"));
+    assert_eq!(kill_process(job_id(&watchdog), Signal::KILL), Ok(()));
 }
 
 /// A service manager sends signals to every process of a service.
@@ -361,13 +377,7 @@ fn a_stopped_command_is_reported_and_gets_sigterm() {
 #[test]
 fn the_command_has_the_standard_input_of_the_holder() {
     let (reads, mut writes) = UnixStream::pair().unwrap();
-    let mut watchdog = Watchdog::start_with(
-        "cat > got",
-        FAR_FUTURE_MS,
-        FAR_FUTURE_MS,
-        WITH_GRACE_PERIOD,
-        &reads,
-    );
+    let mut watchdog = Watchdog::start_with("cat > got", FAR_FUTURE_MS, FAR_FUTURE_MS, &reads);
     drop(reads);
     watchdog.wait_for_process_group();
     writes.write_all(b"from the holder").unwrap();

@@ -19,12 +19,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::deadlines::{Deadlines, Uptime};
-use super::launch::{GRACE_PERIOD_ARG, KILL_AT_ONCE_ARG, WATCHDOG_ARG, current_binary};
+use super::descendants::Descendants;
+use super::launch::{WATCHDOG_ARG, current_binary};
 use super::messages::{
     EndCause, HolderMessage, LineBuffer, WatchdogMessage, parse_message, send_with_descriptor,
     to_line,
 };
-use super::process_group::{ProcessGroup, ProcessStatus, adopt_orphans};
+use super::processes::{CommandProcesses, ProcessStatus, adopt_orphans};
 use super::signals::Signals;
 
 /// How often the holder checks whether the watchdog, which may be stopped, has missed the lock's
@@ -33,9 +34,9 @@ const WATCHDOG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the watchdog may take to end the command after the lock is lost. Then the holder kills
 /// both.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often to check whether a killed process group is gone.
-const PROCESS_GROUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long to wait until a killed process group is gone.
+/// How often to check whether killed processes are gone.
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long to wait until killed processes are gone.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time until which the lock is certainly held. None if the lock is lost.
@@ -55,8 +56,8 @@ pub(super) struct CommandSpec<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct CommandEnd {
     pub(super) reason: EndReason,
-    /// Whether no process of the command's group is left, so that the lock can be released.
-    pub(super) is_group_gone: bool,
+    /// Whether no process of the command is left, so that the lock can be released.
+    pub(super) are_processes_gone: bool,
 }
 
 /// Why a command has ended.
@@ -72,7 +73,7 @@ pub(super) enum EndReason {
     NotStarted,
 }
 
-/// Runs a command while the lock is held, and waits until its process group is gone.
+/// Runs a command while the lock is held, and waits until its processes are gone.
 ///
 /// # Errors
 /// If the watchdog cannot be started. Then no process runs.
@@ -81,16 +82,17 @@ pub(super) async fn run(
     held_until: watch::Receiver<HeldUntil>,
     signals: Signals,
 ) -> io::Result<CommandEnd> {
+    let descendants = Descendants::before_start();
     let mut holder = LockHolder::start(task, held_until)?;
     let end = match holder.exchange_watchdog_messages(signals).await {
         Some(end) => end,
-        None => holder.end_without_watchdog().await,
+        None => holder.end_without_watchdog(descendants).await,
     };
 
     // In a script, the next step may need the terminal that this command had.
     if let (Some(terminal), Some(group)) = (&holder.terminal, holder.group) {
-        let had_terminal = terminal.has_foreground(group.id());
-        terminal.reclaim_foreground(group.id());
+        let had_terminal = terminal.has_foreground(group);
+        terminal.reclaim_foreground(group);
 
         // Ctrl-C has reached only the command. Pass it on to the script around this process.
         let by_sigint = EndReason::Exited(ProcessStatus::Signaled(Signal::INT.as_raw()));
@@ -108,7 +110,7 @@ struct LockHolder {
     socket: UnixStream,
     terminal: Option<Terminal>,
     /// The process group of the command. None until it has started.
-    group: Option<ProcessGroup>,
+    group: Option<Pid>,
     /// When the lock expires, unless it is renewed.
     lock_expiry: Uptime,
 }
@@ -123,20 +125,9 @@ impl LockHolder {
         adopt_orphans()?;
         let (ours, theirs) = StdUnixStream::pair()?;
 
-        // These variables show that this process runs under another lock. When that lock ends,
-        // there is no time left for a grace period.
-        let is_nested = ["RAFT_LOCK_TOKEN", "RAFT_ELECTION_TOKEN"]
-            .iter()
-            .any(|name| std::env::var_os(name).is_some_and(|token| !token.is_empty()));
-
         let mut command = current_binary();
         command
             .arg(WATCHDOG_ARG)
-            .arg(if is_nested {
-                KILL_AT_ONCE_ARG
-            } else {
-                GRACE_PERIOD_ARG
-            })
             .args(task.argv)
             .envs(task.environment)
             .stdin(Stdio::from(OwnedFd::from(theirs)))
@@ -204,7 +195,7 @@ impl LockHolder {
     fn on_watchdog_message(&mut self, line: &str) -> Option<CommandEnd> {
         match parse_message(line)? {
             WatchdogMessage::Started(id) => {
-                self.group = Pid::from_raw(id).map(ProcessGroup::new);
+                self.group = Pid::from_raw(id);
                 None
             }
             WatchdogMessage::Stopped(signal) => {
@@ -216,7 +207,7 @@ impl LockHolder {
             WatchdogMessage::Ended {
                 status,
                 cause,
-                gone: is_group_gone,
+                gone: are_processes_gone,
             } => {
                 let reason = match cause {
                     EndCause::Exit => EndReason::Exited(status),
@@ -227,7 +218,7 @@ impl LockHolder {
                 };
                 Some(CommandEnd {
                     reason,
-                    is_group_gone,
+                    are_processes_gone,
                 })
             }
         }
@@ -244,7 +235,7 @@ impl LockHolder {
 
         match signal {
             // The command uses the terminal from the background: move it to the foreground.
-            Signal::TTIN | Signal::TTOU if terminal.give_foreground(group.id()) => {
+            Signal::TTIN | Signal::TTOU if terminal.give_foreground(group) => {
                 self.send_to_watchdog(HolderMessage::Forward(Signal::CONT.as_raw()));
             }
             // The holder itself is in the background. Stop it too, until `fg` continues both.
@@ -257,9 +248,9 @@ impl LockHolder {
             }
             Signal::TSTP | Signal::STOP
                 // A stopped command in the foreground would block the terminal.
-                if signal == Signal::TSTP || terminal.has_foreground(group.id()) =>
+                if signal == Signal::TSTP || terminal.has_foreground(group) =>
             {
-                terminal.reclaim_foreground(group.id());
+                terminal.reclaim_foreground(group);
                 // SIGCONT for the holder is forwarded to the command. Until then, the lock is not
                 // renewed, and the watchdog ends the command in time.
                 let _ = kill_current_process_group(Signal::STOP);
@@ -295,7 +286,7 @@ impl LockHolder {
     }
 
     /// Ends the command after the watchdog has ended unexpectedly.
-    async fn end_without_watchdog(&mut self) -> CommandEnd {
+    async fn end_without_watchdog(&mut self, descendants: Descendants) -> CommandEnd {
         let was_killed = self
             .watchdog
             .wait()
@@ -313,23 +304,23 @@ impl LockHolder {
             };
             // Assume that the command may run if the watchdog was killed before it could report a
             // start.
-            let is_group_gone = !was_killed;
+            let are_processes_gone = !was_killed;
             return CommandEnd {
                 reason,
-                is_group_gone,
+                are_processes_gone,
             };
         };
 
+        let mut processes = CommandProcesses::new(group, descendants);
         let give_up = Uptime::now().plus(KILL_TIMEOUT);
         loop {
-            // Send SIGKILL in each round, because `signal` does nothing until a process of the
-            // group is a child of this one.
-            group.signal(Signal::KILL);
-            group.reap();
+            // Send SIGKILL in each round, because a process may have forked in the meantime.
+            processes.signal_all(&[Signal::KILL]);
+            processes.reap();
 
-            let is_group_gone = group.is_gone();
+            let are_processes_gone = processes.are_gone();
             let now = Uptime::now();
-            if is_group_gone || now >= give_up {
+            if are_processes_gone || now >= give_up {
                 let reason = if now >= self.lock_expiry {
                     EndReason::LockLost
                 } else {
@@ -337,10 +328,10 @@ impl LockHolder {
                 };
                 return CommandEnd {
                     reason,
-                    is_group_gone,
+                    are_processes_gone,
                 };
             }
-            sleep(PROCESS_GROUP_POLL_INTERVAL).await;
+            sleep(PROCESS_POLL_INTERVAL).await;
         }
     }
 }

@@ -19,14 +19,6 @@ pub(super) const WATCHDOG_ARG: &str = "__lock-watchdog";
 /// The first argument that makes raft-cli run as the launcher.
 pub(super) const LAUNCHER_ARG: &str = "__lock-launch";
 
-/// The second argument of the watchdog: whether its command gets SIGTERM before SIGKILL when the
-/// holder is gone.
-///
-/// The command gets no grace period if this lock is held under another one. When the outer watchdog
-/// kills the holder, the outer lock is about to end, so the inner command must end at once too.
-pub(super) const GRACE_PERIOD_ARG: &str = "with-grace-period";
-pub(super) const KILL_AT_ONCE_ARG: &str = "at-once";
-
 /// Builds a `Command` that starts the running binary again. On Linux, that works even if its file
 /// was replaced.
 pub(super) fn current_binary() -> Command {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::deadlines::Deadlines;
-use super::process_group::ProcessStatus;
+use super::processes::ProcessStatus;
 
 /// Limit on the length of a line. All messages are shorter.
 const LINE_BYTES_MAX: usize = 256;
@@ -42,7 +42,7 @@ pub(super) enum WatchdogMessage {
     Ended {
         status: ProcessStatus,
         cause: EndCause,
-        /// Whether no process of the command's group is left.
+        /// Whether no process of the command is left.
         gone: bool,
     },
 }

@@ -9,31 +9,30 @@
 //!      +- command             leads its own process group
 //! ```
 //!
-//! While a process of the command's group runs, the lock is held, by the holder's clock. This also
+//! While a process that the command has started runs, the lock is held, by the holder's clock. This also
 //! holds in these cases:
 //!
 //! - **The holder is stopped or disconnected.** The watchdog learns of no renewal, and ends the
 //!   command in time.
 //! - **The holder is killed.** Its socket closes, and the watchdog ends the command at once.
-//! - **The watchdog is killed.** The kernel kills the command. The holder kills the other processes
-//!   of the group. On systems other than Linux, the command survives, and the lock is not released.
+//! - **The watchdog is killed.** The kernel kills the command. The holder kills its other
+//!   processes. On systems other than Linux, the command survives, and the lock is not released.
 //! - **All are stopped, or the machine is suspended.** Each of them first checks the clock when it
 //!   continues.
-//! - **The command is another `raft-cli lock`.** Its own command is in another process group. Its
-//!   watchdog kills that at once when its holder is killed.
 //!
-//! There are two exceptions: processes that left the group, and a watchdog that is stopped or
-//! killed together with the holder.
+//! There are two exceptions: daemons, which `descendants` defines, and a watchdog that is stopped
+//! or killed together with the holder.
 //!
 //! `deadlines` says when to end a command. `messages` is the protocol between the holder and the
 //! watchdog. `holder` and `signals` run in the first process. `watchdog` is the second one, and
 //! `launch` starts both lower processes.
 
 mod deadlines;
+mod descendants;
 mod holder;
 mod launch;
 mod messages;
-mod process_group;
+mod processes;
 mod signals;
 mod watchdog;
 
@@ -49,7 +48,7 @@ use tokio::time::sleep;
 
 use self::deadlines::Uptime;
 use self::holder::{CommandEnd, CommandSpec, EndReason, HeldUntil};
-use self::launch::{KILL_AT_ONCE_ARG, LAUNCHER_ARG, WATCHDOG_ARG};
+use self::launch::{LAUNCHER_ARG, WATCHDOG_ARG};
 pub(super) use self::signals::Signals;
 use super::{
     EXIT_FAILED, ExitResult, LockRequest, abandon_lost_lock, exit_on_next_signal,
@@ -72,8 +71,7 @@ pub(crate) fn run_helper(arguments: impl Iterator<Item = OsString>) -> Option<Ex
     let argv: Vec<OsString> = arguments.skip(1).collect();
     let (helper, rest) = argv.split_first()?;
     if helper == WATCHDOG_ARG {
-        let (kill_mode, command) = rest.split_first()?;
-        Some(watchdog::run(command, kill_mode == KILL_AT_ONCE_ARG))
+        Some(watchdog::run(rest))
     } else if helper == LAUNCHER_ARG {
         let (parent, command) = rest.split_first()?;
         Some(launch::execute(parent, command))
@@ -116,7 +114,7 @@ impl LockRequest {
 
         let CommandEnd {
             reason,
-            is_group_gone,
+            are_processes_gone,
         } = match end {
             Ok(end) => end,
             Err(error) => {
@@ -125,7 +123,7 @@ impl LockRequest {
             }
         };
 
-        let released = match (is_group_gone, reason) {
+        let released = match (are_processes_gone, reason) {
             // Do not release the lock while a process may still run. The lock ends when its lease
             // expires.
             (false, _) => {
@@ -140,7 +138,7 @@ impl LockRequest {
         };
 
         exit_on_next_signal(context);
-        if !is_group_gone {
+        if !are_processes_gone {
             let message =
                 "some processes of the command could not be stopped, so the lock is not released";
             let failure = Failure::new(Exit::Other, message)
@@ -162,6 +160,14 @@ impl LockRequest {
                 }
                 Ok(status.code())
             }
+            EndReason::LockLost if !are_processes_gone => Err(lost_lock_failure(
+                context,
+                "the lock was lost, and the command may still be running",
+            )),
+            EndReason::WatchdogKilled if !are_processes_gone => Err(Failure::new(
+                Exit::Other,
+                "the command's watchdog was killed, and the command may still be running",
+            )),
             EndReason::LockLost => Err(lost_lock_failure(
                 context,
                 "the lock was lost, so the command was stopped",

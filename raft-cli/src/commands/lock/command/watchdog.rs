@@ -22,19 +22,20 @@ use signal_hook::low_level::pipe;
 
 use super::EXIT_FAILED;
 use super::deadlines::{Deadlines, Uptime};
+use super::descendants::Descendants;
 use super::launch::launcher_command;
 use super::messages::{
     EndCause, HolderMessage, LineBuffer, WatchdogMessage, parse_message, receive_with_descriptor,
     to_line,
 };
-use super::process_group::{ProcessChange, ProcessGroup, ProcessStatus, adopt_orphans};
+use super::processes::{CommandProcesses, ProcessChange, ProcessStatus, adopt_orphans};
 use super::signals::is_ignored;
 
 /// The longest time between two checks of the clock. The time limit of `poll` does not include the
 /// time that the machine was suspended.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often to check whether an ending process group is gone. No event reports that.
-const PROCESS_GROUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often to check whether the processes of an ending command are gone. No event reports that.
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a killed process. If it still exists then, it hangs in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -42,19 +43,17 @@ struct Watchdog {
     holder: UnixStream,
     lines: LineBuffer,
     is_holder_gone: bool,
-    /// Whether to kill the command at once when the holder is gone.
-    kill_at_once: bool,
     /// A socket that becomes readable when the watchdog receives a signal.
     signals: UnixStream,
-    group: ProcessGroup,
+    processes: CommandProcesses,
     deadlines: Deadlines,
     /// How the command has ended. None while it runs.
     status: Option<ProcessStatus>,
-    /// The progress of terminating the command. None until its process group gets SIGTERM.
+    /// The progress of terminating the command. None until its processes get SIGTERM.
     termination: Option<Termination>,
 }
 
-/// The state of a process group that has been sent SIGTERM.
+/// The state of a command that has been sent SIGTERM.
 struct Termination {
     cause: EndCause,
     /// When to send SIGKILL.
@@ -64,8 +63,8 @@ struct Termination {
 }
 
 /// Runs the watchdog of a command. Its standard input is the socket to the holder.
-pub(super) fn run(argv: &[OsString], kill_at_once: bool) -> ExitCode {
-    match start(argv, kill_at_once) {
+pub(super) fn run(argv: &[OsString]) -> ExitCode {
+    match start(argv) {
         Ok(Some(watchdog)) => {
             watchdog.supervise();
             ExitCode::SUCCESS
@@ -81,7 +80,7 @@ pub(super) fn run(argv: &[OsString], kill_at_once: bool) -> ExitCode {
 }
 
 /// Starts the command. Returns None if the holder is gone, or the lock is about to expire.
-fn start(argv: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> {
+fn start(argv: &[OsString]) -> io::Result<Option<Watchdog>> {
     let holder = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     // Catch signals before the command starts, because its end is reported by a signal too.
     let signals = catch_signals()?;
@@ -98,6 +97,7 @@ fn start(argv: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> 
         return Ok(None);
     }
 
+    let descendants = Descendants::before_start();
     let child = launcher_command(argv).stdin(Stdio::from(input)).spawn()?;
     let id = i32::try_from(child.id())
         .ok()
@@ -108,9 +108,8 @@ fn start(argv: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> 
         holder,
         lines,
         is_holder_gone: false,
-        kill_at_once,
         signals,
-        group: ProcessGroup::new(id),
+        processes: CommandProcesses::new(id, descendants),
         deadlines,
         status: None,
         termination: None,
@@ -165,10 +164,10 @@ fn receive_first_message(
 }
 
 impl Watchdog {
-    /// Runs until the process group of the command is gone.
+    /// Runs until all processes of the command are gone.
     fn supervise(mut self) {
         loop {
-            match self.group.reap() {
+            match self.processes.reap() {
                 Some(ProcessChange::Stopped(signal)) => {
                     self.send_to_holder(WatchdogMessage::Stopped(signal));
                 }
@@ -193,22 +192,21 @@ impl Watchdog {
                     // hangs.
                     status: self.status.unwrap_or(killed),
                     cause,
-                    gone: self.group.is_gone(),
+                    gone: self.processes.are_gone(),
                 });
             }
             self.wait_for_event(now);
         }
     }
 
-    /// Sends SIGTERM to the group, unless that was done before.
+    /// Sends SIGTERM to all processes of the command, unless that was done before.
     fn terminate(&mut self, cause: EndCause) {
         if self.termination.is_some() {
             return;
         }
 
-        self.group.signal(Signal::TERM);
         // A stopped process handles SIGTERM only when it continues.
-        self.group.signal(Signal::CONT);
+        self.processes.signal_all(&[Signal::TERM, Signal::CONT]);
         self.termination = Some(Termination {
             cause,
             kill_at: self.deadlines.kill_after_sigterm(Uptime::now()),
@@ -218,22 +216,22 @@ impl Watchdog {
 
     fn kill_if_due(&mut self, now: Uptime) {
         if let Some(termination) = &mut self.termination
-            && termination.killed_at.is_none()
             // Use the earlier of the two SIGKILL times, so that a renewal cannot postpone the kill.
             && now >= termination.kill_at.min(self.deadlines.kill)
         {
-            self.group.signal(Signal::KILL);
-            termination.killed_at = Some(now);
+            // This repeats until the end, because a process may have forked in the meantime.
+            self.processes.signal_all(&[Signal::KILL]);
+            termination.killed_at.get_or_insert(now);
         }
     }
 
-    /// Returns why the command has ended, once its process group is gone or hangs despite SIGKILL.
-    fn end_cause_if_finished(&self, now: Uptime) -> Option<EndCause> {
+    /// Returns why the command has ended, once its processes are gone or hang despite SIGKILL.
+    fn end_cause_if_finished(&mut self, now: Uptime) -> Option<EndCause> {
         let termination = self.termination.as_ref()?;
         // While the lock is held, a process that hangs does no harm. Keep waiting for it until the
         // lock expires.
         let hangs = |killed: Uptime| now >= killed.max(self.deadlines.kill).plus(KILL_TIMEOUT);
-        let gone = self.status.is_some() && self.group.is_gone();
+        let gone = self.status.is_some() && self.processes.are_gone();
         (gone || termination.killed_at.is_some_and(hangs)).then_some(termination.cause)
     }
 
@@ -245,7 +243,7 @@ impl Watchdog {
                 .terminate
                 .since(now)
                 .min(CLOCK_CHECK_INTERVAL),
-            Some(_) => PROCESS_GROUP_POLL_INTERVAL,
+            Some(_) => PROCESS_POLL_INTERVAL,
         };
         let timeout = Timespec {
             // Leave the seconds at 0, because both check intervals are shorter than a second.
@@ -265,9 +263,6 @@ impl Watchdog {
         while matches!(self.signals.read(&mut [0; 64]), Ok(1..)) {}
         self.read_holder_messages();
         if self.is_holder_gone {
-            if self.kill_at_once {
-                self.deadlines = Deadlines::PASSED;
-            }
             self.terminate(EndCause::HolderGone);
         }
     }
@@ -300,7 +295,7 @@ impl Watchdog {
             // command later.
             Some(HolderMessage::Forward(signal)) if Uptime::now() < self.deadlines.terminate => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
-                    self.group.signal(signal);
+                    self.processes.forward(signal);
                 }
             }
             _ => {}

@@ -1,4 +1,4 @@
-//! Signals and reaps the process group of a command that runs under a lock.
+//! Signals and reaps the processes of a command that runs under a lock.
 //!
 //! A signal must never reach unrelated processes. When a group is gone, the kernel can use its id
 //! again. But it does not as long as the group has a child of this process that was not waited for.
@@ -8,10 +8,13 @@ use std::io;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process_group, test_kill_process_group,
-    wait, waitid,
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process, kill_process_group,
+    test_kill_process_group, wait, waitid,
 };
 use serde::{Deserialize, Serialize};
+
+use super::descendants::Descendants;
+use super::signals::TERMINATING_SIGNALS;
 
 /// How a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,25 +44,44 @@ pub(super) enum ProcessChange {
     Ended(ProcessStatus),
 }
 
-/// A process group. Its processes are children of this process, or become that when their parents
-/// end (see [`adopt_orphans`]).
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ProcessGroup {
+/// The processes of a command: its process group, and all other [descendants](Descendants). They are
+/// children of this process, or become that when their parents end (see [`adopt_orphans`]).
+#[derive(Debug)]
+pub(super) struct CommandProcesses {
+    /// The id of the command, which is also that of its process group.
     id: Pid,
+    descendants: Descendants,
 }
 
-impl ProcessGroup {
-    pub(super) fn new(id: Pid) -> ProcessGroup {
-        ProcessGroup { id }
+impl CommandProcesses {
+    pub(super) fn new(id: Pid, descendants: Descendants) -> CommandProcesses {
+        CommandProcesses { id, descendants }
     }
 
-    /// The id of the group, which is also that of its leader.
-    pub(super) fn id(self) -> Pid {
-        self.id
+    /// Sends a signal to the command's process group, as a terminal would.
+    pub(super) fn forward(&mut self, signal: Signal) {
+        if TERMINATING_SIGNALS.contains(&signal) {
+            self.descendants.find();
+        }
+        self.signal_group(signal);
     }
 
-    /// Sends a signal to all processes of the group. Returns false if it was not sent.
-    pub(super) fn signal(self, signal: Signal) -> bool {
+    /// Sends signals to all processes of the command.
+    pub(super) fn signal_all(&mut self, signals: &[Signal]) {
+        let mut others = self.descendants.find();
+        others.retain(|process| process.group != self.id.as_raw_pid());
+
+        for &signal in signals {
+            self.signal_group(signal);
+            for id in others.iter().filter_map(|other| Pid::from_raw(other.id)) {
+                // The process may have ended, or belong to another user. `are_gone` tells.
+                let _ = kill_process(id, signal);
+            }
+        }
+    }
+
+    /// Sends a signal to the command's process group. Returns false if it was not sent.
+    fn signal_group(&self, signal: Signal) -> bool {
         // `waitid` fails if no process of the group is a child of this one. NOWAIT leaves the
         // status of an ended child to `reap`.
         let peek_options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
@@ -69,7 +91,7 @@ impl ProcessGroup {
 
     /// Reaps all children that have ended, including those outside the group. Returns the state
     /// change of the group's leader, if any.
-    pub(super) fn reap(self) -> Option<ProcessChange> {
+    pub(super) fn reap(&self) -> Option<ProcessChange> {
         let mut change = None;
         // One signal can report several children, so wait until none is left.
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
@@ -84,10 +106,10 @@ impl ProcessGroup {
         change
     }
 
-    /// Whether the group is empty. A process counts until its parent has waited for it.
-    pub(super) fn is_gone(self) -> bool {
+    /// Whether all processes of the command have ended.
+    pub(super) fn are_gone(&mut self) -> bool {
         // With any other result, the group still has processes, perhaps of another user.
-        test_kill_process_group(self.id) == Err(Errno::SRCH)
+        test_kill_process_group(self.id) == Err(Errno::SRCH) && self.descendants.find().is_empty()
     }
 }
 
@@ -120,7 +142,7 @@ mod tests {
     /// The group of process 1 exists, but has no child of this process.
     #[test]
     fn process_group_without_our_child_is_not_signalled() {
-        let init = ProcessGroup::new(Pid::INIT);
-        assert!(!init.signal(Signal::WINCH));
+        let init = CommandProcesses::new(Pid::INIT, Descendants::before_start());
+        assert!(!init.signal_group(Signal::WINCH));
     }
 }
