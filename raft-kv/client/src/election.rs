@@ -1,18 +1,17 @@
 //! Elections: a lock whose holder publishes a value, and clients that observe the holder.
 
-use raft_kv_api::IntoValue;
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use raft_kv_api::{Event, IntoValue, KeyRange, KeyValue, Query, Revision};
 
-use super::Client;
 use super::lock::Acquire;
 use super::lock_queue;
 use super::stream_adapter::{AsyncItems, stream_until_error};
 use super::watch::{Watch, WatchError};
-use crate::api::{Event, KeyValue};
+use crate::read::read;
+use crate::{Cause, Client};
 
 /// A stream of the successive leaders of an election. See [`Client::observe`].
 #[derive(Debug)]
@@ -45,75 +44,90 @@ impl Observer {
 
 stream_until_error!(Observer::poll_leader -> Option<KeyValue>, WatchError);
 
-/// An observer's local copy of the queue of an election, which a watch keeps up to date.
+/// Follows the first key of an election's queue. Other candidates cost an observer nothing.
 struct ObservedElection {
     client: Client,
     name: Bytes,
-    /// Reports changes of the queue. None if the queue has to be read first.
-    watch: Option<Watch>,
-    /// The keys of the leader and of all candidates.
-    queue: BTreeMap<Bytes, KeyValue>,
+    progress: Progress,
     /// The leader that [`next`](Observer::next) returned last. `None` before the first call.
-    last_reported_leader: Option<Option<KeyValue>>,
+    leader: Option<Option<KeyValue>>,
+}
+
+enum Progress {
+    /// The leader must be read at this revision, or at the newest one for 0.
+    Read(Revision),
+    /// The leader is known up to this revision.
+    Known(Revision),
+    /// A watch reports changes of the leader's key, or the first candidate if there is no leader.
+    Watching(Box<Watch>),
 }
 
 impl ObservedElection {
     async fn next_leader(&mut self) -> Result<Option<KeyValue>, WatchError> {
         loop {
-            match &mut self.watch {
-                None => self.read_and_watch_queue().await?,
-                Some(watch) => match watch.next().await {
-                    Ok(update) => {
-                        self.apply_events(update.events);
-                        // Wait for the rest of the revision, which may change who leads.
-                        if !update.complete {
-                            continue;
-                        }
-                    }
-                    Err(error) => {
-                        // Drop the watch, so that the next call reads the queue again.
-                        self.watch = None;
-                        return Err(error);
-                    }
-                },
-            }
-
-            let leader = self.queue.values().min_by_key(|kv| kv.create_revision);
-            // Return only if the leader's key has changed. Changes of other candidates are not
-            // reported.
-            if self.last_reported_leader.as_ref().map(Option::as_ref) != Some(leader) {
-                let leader = leader.cloned();
-                self.last_reported_leader = Some(leader.clone());
-                return Ok(leader);
-            }
-        }
-    }
-
-    fn apply_events(&mut self, events: Vec<Event>) {
-        for event in events {
-            match event {
-                Event::Put { kv, .. } => {
-                    self.queue.insert(kv.key.clone(), kv);
+            match self.advance().await {
+                Ok(Some(leader)) if self.leader.as_ref() != Some(&leader) => {
+                    self.leader = Some(leader.clone());
+                    return Ok(leader);
                 }
-                Event::Deleted { previous } => {
-                    self.queue.remove(&previous.key);
+                Ok(_) => {}
+                // Like a watch, an observer that has begun waits for the end of an outage.
+                Err(WatchError::Unavailable(failure))
+                    if failure.cause == Cause::Deadline && self.leader.is_some() => {}
+                Err(error) => {
+                    self.progress = Progress::Read(0);
+                    return Err(error);
                 }
             }
         }
     }
 
-    /// Reads the queue at one revision, and watches it from there.
-    async fn read_and_watch_queue(&mut self) -> Result<(), WatchError> {
-        let listed = self
-            .client
-            .range(lock_queue::queue_range(&self.name))
-            .await?;
-        let keys = listed.kvs.into_iter().map(|kv| (kv.key.clone(), kv));
-        self.queue = keys.collect();
+    /// Takes the next step. Returns the leader, if that step has shown it.
+    async fn advance(&mut self) -> Result<Option<Option<KeyValue>>, WatchError> {
+        let leader = self.leader.as_ref().and_then(Option::as_ref);
+        match &mut self.progress {
+            &mut Progress::Read(revision) => self.read_leader(revision).await.map(Some),
+            &mut Progress::Known(revision) => {
+                let keys = match leader {
+                    Some(leader) => KeyRange::Key(leader.key.clone()),
+                    None => lock_queue::queue_range(&self.name),
+                };
+                let watch = self.client.watch(keys).from(revision + 1).await?;
+                self.progress = Progress::Watching(Box::new(watch));
+                Ok(None)
+            }
+            Progress::Watching(watch) => {
+                let update = watch.next().await?;
+                match (update.events.as_slice(), leader) {
+                    ([], _) => Ok(None),
+                    // The leader has proclaimed another value.
+                    ([Event::Put { kv, .. }], Some(leader))
+                        if kv.create_revision == leader.create_revision =>
+                    {
+                        Ok(Some(Some(kv.clone())))
+                    }
+                    // Read at the revision of the change, so that no leader is skipped.
+                    _ => {
+                        self.progress = Progress::Read(update.revision);
+                        Ok(None)
+                    }
+                }
+            }
+        }
+    }
 
-        let watch = self.client.watch(lock_queue::queue_range(&self.name));
-        self.watch = Some(watch.from(listed.header.revision.saturating_add(1)).await?);
-        Ok(())
+    async fn read_leader(&mut self, revision: Revision) -> Result<Option<KeyValue>, WatchError> {
+        let query = Query {
+            revision,
+            ..lock_queue::front_query(&self.name, 1)
+        };
+        let (header, front) = read(&self.client, query, false).await?;
+
+        self.progress = Progress::Known(match revision {
+            0 => header.revision,
+            revision => revision,
+        });
+        Ok(front.kvs.into_iter().next())
     }
 }
 
@@ -142,9 +156,8 @@ impl Client {
             // Remove the caller's deadline, because the observer outlives it.
             client: self.without_deadline(),
             name: Bytes::copy_from_slice(name.as_ref()),
-            watch: None,
-            queue: BTreeMap::new(),
-            last_reported_leader: None,
+            progress: Progress::Read(0),
+            leader: None,
         };
 
         let leaders = AsyncItems::new(election, |mut election| {

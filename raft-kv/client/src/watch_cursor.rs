@@ -5,8 +5,8 @@
 //! the caller receives all changes from the requested revision on, once and in order.
 
 use raft_kv_api::{
-    Change, Event, KeyValue, Kv, KvError, KvReply, KvRequest, RequestError, Revision, Watch,
-    WatchReply,
+    Change, CreateRevisions, Event, KeyValue, Kv, KvError, KvReply, KvRequest, RequestError,
+    Revision, Watch, WatchReply,
 };
 use raft_node_client::machine::{Stream, StreamReplyKind};
 
@@ -70,6 +70,8 @@ fn change_bytes(change: &Change) -> usize {
 pub struct WatchCursor {
     /// The watch request. Its `from` is the first revision that was not received completely.
     watch: Watch,
+    /// The keys that the caller cares about, if not all of them.
+    filter: Option<CreateRevisions>,
     /// The number of events of the revision `watch.from` that were received.
     received_events: usize,
     /// How many of the received events the current endpoint will still send again.
@@ -84,6 +86,7 @@ impl From<Watch> for WatchCursor {
     fn from(watch: Watch) -> WatchCursor {
         WatchCursor {
             watch,
+            filter: None,
             received_events: 0,
             events_to_skip: 0,
             is_accepted: false,
@@ -106,7 +109,13 @@ impl Stream<Kv> for WatchCursor {
         // The endpoint sends the revision from its first event, so skip the events that have
         // already arrived.
         self.events_to_skip = self.received_events;
-        KvRequest::Watch(self.watch.clone())
+        match self.filter {
+            // The node must not leave out a revision whose beginning has arrived.
+            Some(filter) if self.received_events == 0 => {
+                KvRequest::FilteredWatch(self.watch.clone(), filter)
+            }
+            _ => KvRequest::Watch(self.watch.clone()),
+        }
     }
 
     fn stop_request(request_id: u64) -> KvRequest {
@@ -187,6 +196,11 @@ impl Stream<Kv> for WatchCursor {
 }
 
 impl WatchCursor {
+    /// Lets the nodes leave out the revisions that concern none of these keys.
+    pub(crate) fn with_filter(self, filter: Option<CreateRevisions>) -> WatchCursor {
+        WatchCursor { filter, ..self }
+    }
+
     /// Creates a cursor for a watch that replaces an accepted watch. Unlike a new watch, it waits
     /// if no node has capacity.
     pub fn already_accepted(watch: Watch) -> WatchCursor {

@@ -490,6 +490,23 @@ async fn a_late_observer_sees_every_leader() {
     }
 }
 
+#[tokio::test]
+async fn an_observer_does_not_read_the_other_candidates() {
+    let cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    client.put("e/leader", "first").await.unwrap();
+    // A copy of this queue would take several pages.
+    for number in 0..20 {
+        let candidate = client.put(format!("e/{number}"), vec![0; 400_000]);
+        candidate.await.unwrap();
+    }
+
+    let requests = cluster.requests(1);
+    let leader = client.observe("e").next().await.unwrap().unwrap();
+    assert_eq!(leader.value, "first");
+    assert!(cluster.requests(1) - requests < 4);
+}
+
 /// The changes that a slow observer has not received yet are compacted.
 #[tokio::test]
 async fn an_observer_learns_that_leaders_may_be_missing() {

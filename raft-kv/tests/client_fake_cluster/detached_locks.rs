@@ -147,7 +147,7 @@ async fn only_the_lease_of_a_lock_ends_when_it_is_dropped() {
     with_timeout(client.close()).await;
     let all = client.range(KeyRange::Prefix(Bytes::new())).await.unwrap();
     let keys: Vec<_> = all.kvs.iter().map(|kv| &kv.key[..]).collect();
-    assert_eq!(keys, [&held.key[..], b"put", b"transaction"]);
+    assert_eq!(keys, [&held.key[..], b"put", b"scoped", b"transaction"]);
 }
 
 /// The holder leaves, so the acquisition has all its phases. It is dropped at each of its waits.

@@ -26,7 +26,7 @@ async fn queue_up(
 
 #[tokio::test]
 async fn waiters_acquire_in_order_whichever_holder_releases_its_slot() {
-    // With the highest limit, the clients at the back watch the whole queue.
+    // With the highest limit, the clients have one filtered watch.
     for limit in [2, 3, 9] {
         let cluster = FakeCluster::start(1).await;
         let client = client(&cluster);

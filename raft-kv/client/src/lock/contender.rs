@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::lock_queue::Position;
 use crate::read::{ReadError, read};
 use crate::watch::{Watch, WatchError, open_watch};
+use crate::watch_cursor::WatchCursor;
 use crate::{Cause, Client};
 
 /// The pause before another attempt, if there are too many watches or the cluster is unavailable.
@@ -102,8 +103,9 @@ impl Contender {
 
     fn open_watches(&mut self) -> Result<(), WatchError> {
         let open = |watch: api::Watch| {
+            let cursor = WatchCursor::from(watch).with_filter(self.position.watch_filter());
             Ok(QueueWatch {
-                watch: open_watch(&self.client, watch.into())?,
+                watch: open_watch(&self.client, cursor)?,
                 last_update_at: Instant::now(),
             })
         };

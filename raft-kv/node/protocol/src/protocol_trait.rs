@@ -50,6 +50,11 @@ pub trait Protocol: MessageValue + Copy + Default {
     /// Classifies a request for the metrics.
     fn request_kind(request: &Request<Self>) -> RequestKind;
 
+    /// Converts a request for a connection with this protocol version.
+    fn for_version(request: Self::Request, _version: u16) -> Self::Request {
+        request
+    }
+
     /// Whether an output reports that the state machine rejected the command, for the metrics.
     fn is_rejection(output: &Encoded) -> bool;
 

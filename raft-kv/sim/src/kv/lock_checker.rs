@@ -388,7 +388,11 @@ fn acquire_revisions(lock: &Bytes, oracle: &Oracle) -> AcquireRevisions {
 /// only the changes that it watches.
 fn wakes_by(mut position: Position, last: Revision, oracle: &Oracle) -> bool {
     let watches = position.watches();
-    let is_watched = |event: &&Event| watches.iter().any(|watch| watch.keys.contains(key(event)));
+    let filter = position.watch_filter();
+    let is_watched = |event: &&Event| {
+        watches.iter().any(|watch| watch.keys.contains(key(event)))
+            && filter.is_none_or(|filter| filter.concern(event))
+    };
 
     for revision in position.seen_revision() + 1..=last {
         let events = oracle.changes(revision).iter().filter(is_watched);

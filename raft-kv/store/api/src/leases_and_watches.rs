@@ -118,6 +118,30 @@ pub struct Watch {
     pub want_previous: bool,
 }
 
+/// The keys of a watch that its client cares about: those with a create revision in this range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CreateRevisions {
+    /// The lowest create revision.
+    pub min: Revision,
+    /// The highest create revision.
+    pub max: Revision,
+}
+
+impl CreateRevisions {
+    /// Whether an event may concern such a key. It shows a key that was replaced by a new one only
+    /// if the watch reports previous key-values.
+    #[must_use]
+    pub fn concern(self, event: &Event) -> bool {
+        let is_included = |kv: &KeyValue| {
+            kv.is_compacted() || (self.min..=self.max).contains(&kv.create_revision)
+        };
+        match event {
+            Event::Put { kv, previous } => is_included(kv) || previous.iter().any(is_included),
+            Event::Deleted { previous } => is_included(previous),
+        }
+    }
+}
+
 /// A message that a node sends on a watch stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WatchReply {

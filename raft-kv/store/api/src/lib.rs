@@ -37,7 +37,8 @@ pub use command::{
 };
 pub use key_range::KeyRange;
 pub use leases_and_watches::{
-    Change, Event, LeaseInfo, LeaseReply, LeaseRequest, RevisionError, Token, Watch, WatchReply,
+    Change, CreateRevisions, Event, LeaseInfo, LeaseReply, LeaseRequest, RevisionError, Token,
+    Watch, WatchReply,
 };
 pub use limits::{
     DELETED_MAX, KEY_BYTES_MAX, LEASE_KEYS_MAX, VALUE_BYTES_MAX, deleted_max, validate_command,

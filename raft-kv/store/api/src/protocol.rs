@@ -6,12 +6,16 @@ use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{AppError, Freshness, Protocol, RequestKind};
 use serde::{Deserialize, Serialize};
 
+use crate::CreateRevisions;
 use crate::wire::{DecodeError, KEY_VALUES_MAX, packed};
 use crate::{
     Access, CommandReply, Denied, DeniedAction, LeaseReply, LeaseRequest, Operation, Query,
     QueryReply, Rejection, Revision, RevisionError, StepReply, Transaction, TransactionReply,
     Watch, WatchReply, WouldReject, bytes_text,
 };
+
+/// The first protocol version with [`KvRequest::FilteredWatch`].
+const FILTERED_WATCH_VERSION: u16 = 4;
 
 /// The protocol of the key-value store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -64,10 +68,22 @@ impl Protocol for Kv {
             }
             Request::App(KvRequest::Lease(_)) => LEASE_REQUEST_KIND,
             Request::App(
-                KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. },
+                KvRequest::Watch(_)
+                | KvRequest::FilteredWatch(..)
+                | KvRequest::Unwatch { .. }
+                | KvRequest::WatchProgress { .. },
             ) => WATCH_REQUEST_KIND,
             Request::App(KvRequest::Access) => RequestKind::Admin,
             _ => RequestKind::of(request),
+        }
+    }
+
+    fn for_version(request: KvRequest, version: u16) -> KvRequest {
+        match request {
+            KvRequest::FilteredWatch(watch, _) if version < FILTERED_WATCH_VERSION => {
+                KvRequest::Watch(watch)
+            }
+            request => request,
         }
     }
 
@@ -142,6 +158,9 @@ pub enum KvRequest {
         /// Wait until this node has applied this index; 0 to respond at once.
         min_applied: u64,
     },
+    /// Like [`Watch`](Self::Watch), but the node may leave out the revisions that concern none of
+    /// these keys. Needs protocol version 4.
+    FilteredWatch(Watch, CreateRevisions),
 }
 
 /// The reply to a [`KvRequest`].

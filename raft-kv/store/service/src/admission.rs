@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use raft_core::Index;
 use raft_kv_api::{
-    Command, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision, Step, Watch,
-    validate_command, validate_query, validate_range,
+    Command, CreateRevisions, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision,
+    Step, Watch, validate_command, validate_query, validate_range,
 };
 use raft_kv_state::access::AccessRules;
 use raft_kv_state::access::required_permissions::{self, Requirement};
@@ -19,7 +19,7 @@ use crate::reads::StoreRead;
 /// the request that started the watch.
 #[derive(Debug)]
 pub enum WatchRequest {
-    Begin(Watch),
+    Begin(Watch, Option<CreateRevisions>),
     End { request: u64 },
     Progress { request: u64, revision: Revision },
 }
@@ -154,7 +154,11 @@ impl Admit for KvRules {
             KvRequest::Access => linearizable(StoreRead::Access),
             KvRequest::Watch(watch) => {
                 validate_range(&watch.keys)?;
-                Admitted::OpenStream(WatchRequest::Begin(watch))
+                Admitted::OpenStream(WatchRequest::Begin(watch, None))
+            }
+            KvRequest::FilteredWatch(watch, filter) => {
+                validate_range(&watch.keys)?;
+                Admitted::OpenStream(WatchRequest::Begin(watch, Some(filter)))
             }
             KvRequest::Unwatch { request } => Admitted::Stream(WatchRequest::End { request }),
             KvRequest::WatchProgress { request, revision } => {
@@ -215,6 +219,7 @@ fn needs_current_permissions(request: &Request) -> bool {
                 freshness: Freshness::Stale,
                 ..
             } | KvRequest::Watch(_)
+                | KvRequest::FilteredWatch(..)
         ) | Request::Confirm { stale: true, .. }
             | Request::Admin(_)
             | Request::Backup { id: 0, .. }
@@ -238,6 +243,7 @@ fn is_authorized_at_admission(
             | KvRequest::ReadTransaction { .. }
             | KvRequest::Lease(_)
             | KvRequest::Watch(_)
+            | KvRequest::FilteredWatch(..)
             | KvRequest::Unwatch { .. }
             | KvRequest::WatchProgress { .. }
             | KvRequest::Access,

@@ -212,8 +212,8 @@ where
         let watches = watches.get_or_init(connect);
 
         let header = context.header();
-        let watch = match stream.request {
-            WatchRequest::Begin(watch) => watch,
+        let (watch, filter) = match stream.request {
+            WatchRequest::Begin(watch, filter) => (watch, filter),
             WatchRequest::End { request } => return watches.end_watch(request, responder, header),
             WatchRequest::Progress { request, revision } => {
                 return watches.request_progress(request, revision);
@@ -231,7 +231,7 @@ where
         }
 
         let store = context.backend().store();
-        watches.start_watch(responder, &stream.caller, watch, store, header);
+        watches.start_watch(responder, &stream.caller, watch, filter, store, header);
 
         // Protect the new watcher's history now, and not only in `poll`, because this round may
         // still apply a compaction.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_kv_api::access::Caller;
-use raft_kv_api::{Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchReply};
+use raft_kv_api::{
+    CreateRevisions, Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchReply,
+};
 use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
 use raft_node_runtime::{
@@ -173,6 +175,7 @@ impl ConnectionWatches {
         responder: Responder<Kv>,
         caller: &Caller,
         watch: Watch,
+        filter: Option<CreateRevisions>,
         store: &Store,
         header: Header,
     ) {
@@ -180,11 +183,13 @@ impl ConnectionWatches {
         // A watch from a compacted revision soon ends with an error, so it gets no `Started`.
         let is_compacted = (1..store.history().compacted_revision()).contains(&watch.from);
 
-        // A separate statement releases the lock before responding. A response may drop the
-        // channel, whose messages take the lock when they are dropped.
-        let started = lock(&self.shared)
-            .watches
-            .start_watch(id, caller, watch, store);
+        let mut shared = lock(&self.shared);
+        let started = shared.watches.start_watch(id, caller, watch, store);
+        shared.watches.set_filter(id, filter);
+        // Release the lock before responding. A response may drop the channel, whose messages take
+        // the lock when they are dropped.
+        drop(shared);
+
         match started {
             Err(error) => responder.send(header, Err(error)),
             Ok(()) if is_compacted => {}

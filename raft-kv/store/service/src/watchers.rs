@@ -30,7 +30,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv_api::access::Caller;
 use raft_kv_api::range_ends::{ExclusiveEnd, is_prefix, range_ends};
-use raft_kv_api::{Change, KeyRange, KvError, RequestError, Revision, Watch, WatchReply};
+use raft_kv_api::{
+    Change, CreateRevisions, KeyRange, KvError, RequestError, Revision, Watch, WatchReply,
+};
 use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
 use raft_kv_state::access::{UserCounts, required_permissions};
@@ -129,6 +131,8 @@ struct Watcher {
     watch: Watch,
     /// The watched keys, in the form that the index finds fastest.
     keys: KeyRange,
+    /// The keys that the client cares about, if not all of them.
+    filter: Option<CreateRevisions>,
     /// The first revision that the watcher has not received. It may be in the future.
     next_revision: Revision,
     /// How many changes of `next_revision` the watcher has already passed. Only background reads
@@ -149,6 +153,13 @@ impl Watcher {
     /// Whether the watcher is synced at `synced_revision`, and does not start at a future revision.
     fn is_synced_up_to(&self, synced_revision: Revision) -> bool {
         self.is_synced && self.next_revision <= synced_revision + 1
+    }
+
+    /// Drops the revisions that the client does not care about. `changes` must be whole revisions.
+    fn apply_filter(&self, changes: &mut Vec<Change>) {
+        if let Some(filter) = self.filter {
+            changes.retain(|change| change.events.iter().any(|event| filter.concern(event)));
+        }
     }
 
     /// Whether the watcher's next changes are in memory, and were not compacted before it started.
@@ -268,6 +279,7 @@ impl<C: Ord + Copy> Watchers<C> {
                 ..watch
             },
             keys,
+            filter: None,
             next_revision,
             next_change_index: 0,
             queue_ticket: 0,
@@ -288,6 +300,13 @@ impl<C: Ord + Copy> Watchers<C> {
         self.flow_control.add_unsynced_watcher(id, user);
         self.mark_synced_if_caught_up(id);
         Ok(())
+    }
+
+    /// Lets a watch leave out the revisions that concern none of these keys.
+    pub fn set_filter(&mut self, id: WatchId<C>, filter: Option<CreateRevisions>) {
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.filter = filter;
+        }
     }
 
     /// Makes a watcher synced if it has received everything that the synced watchers have. Returns
@@ -491,6 +510,7 @@ impl<C: Ord + Copy> Watchers<C> {
             // Drop the changes before the watcher's next revision, because a watch may start in the
             // future.
             batch.retain(|change| change.revision >= watcher.next_revision);
+            watcher.apply_filter(&mut batch);
             let Some(first) = batch.first() else { continue };
 
             if has_capacity {
@@ -610,7 +630,8 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.synced_revision.min(revision - 1)
             });
         // Stop at the revision of the synced watchers, and receive later ones together with them.
-        let (changes, next_revision) = drop_changes_after(changes, next_unscanned, last);
+        let (mut changes, next_revision) = drop_changes_after(changes, next_unscanned, last);
+        watcher.apply_filter(&mut changes);
         watcher.next_revision = next_revision;
         self.push_changes(id, changes, false, notifications);
         self.mark_synced_if_caught_up(id);

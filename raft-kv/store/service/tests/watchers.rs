@@ -7,8 +7,8 @@ use fastrand::Rng;
 use raft_core::Index;
 use raft_kv_api::access::Caller;
 use raft_kv_api::{
-    CommandReply, Delete, Event, KeyRange, KvError, Operation, Put, RequestError, Revision,
-    RevisionError, VALUE_BYTES_MAX, Watch, WatchReply,
+    CommandReply, CreateRevisions, Delete, Event, KeyRange, KvError, Operation, Put, RequestError,
+    Revision, RevisionError, VALUE_BYTES_MAX, Watch, WatchReply,
 };
 use raft_kv_files::history::Archive;
 use raft_kv_service::watchers::{Notification, WatchId, WatchLimits, Watchers};
@@ -123,6 +123,22 @@ fn a_watcher_receives_only_the_changes_that_it_watches() {
     assert!(world.watchers.end_watch((4, 1)));
     world.put("a", 1);
     assert!(received_revisions(&world.poll(), 4).is_empty());
+}
+
+#[test]
+fn a_filtered_watch_leaves_out_the_changes_of_older_and_newer_keys() {
+    let mut world = WatchedStore::new(Settings::default());
+    let filter = Some(CreateRevisions { min: 3, max: 4 });
+    world.watch(1, prefix("q/"), 0);
+    world.watchers.set_filter((1, 1), filter);
+    for name in ["q/old", "q/a", "q/b", "q/new", "q/old", "q/a"] {
+        world.put(name, 1);
+    }
+    assert_eq!(received_revisions(&world.poll(), 1), [3, 4, 7]);
+
+    world.watch(2, prefix("q/"), 5);
+    world.watchers.set_filter((2, 1), filter);
+    assert_eq!(received_revisions(&world.poll(), 2), [7]);
 }
 
 #[test]

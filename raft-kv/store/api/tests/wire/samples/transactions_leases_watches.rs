@@ -329,6 +329,18 @@ pub(super) fn watches() -> Vec<Sample> {
             "010201 02 010170ac0201",
         ),
         (
+            "filtered watch",
+            Value::Request(Request::App(KvRequest::FilteredWatch(
+                Watch {
+                    keys: KeyRange::Prefix("p".into()),
+                    from: 300,
+                    want_previous: true,
+                },
+                raft_kv_api::CreateRevisions { min: 5, max: 7 },
+            ))),
+            "010201 07 010170ac0201 0507",
+        ),
+        (
             "unwatch",
             Value::Request(Request::App(KvRequest::Unwatch { request: 300 })),
             "010201 03 ac02",
