@@ -2,18 +2,33 @@
 
 use std::time::Duration;
 
+use std::time::Duration;
+
 use futures_util::{StreamExt, TryStreamExt};
-use raft_kv::client::{
-    AdminError, Client, ConnectError, MemberChange, Options, ReadFrom, WatchError,
-};
+use raft_kv::client::{AdminError, Client, MemberChange, Options, ReadFrom, WatchError};
 use raft_kv_state::backup::Backup;
 
 use crate::node_harness::{Nodes, with_timeout};
 
+/// The test's only thread blocks for longer than the TTL, and than the silence that ends a
+/// connection between nodes.
+#[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
+async fn a_program_that_blocks_keeps_its_lock_and_its_leader() {
+    let (_nodes, client) = Nodes::start_with_key(3).await;
+    let lock = client.lock("l").ttl(Duration::from_secs(2)).await.unwrap();
+    let term = client.get("k").await.unwrap().header.term;
+
+    std::thread::sleep(Duration::from_secs(5));
+
+    assert!(!lock.is_lost());
+    client.put("k", "mine").if_lock(&lock).await.unwrap();
+    assert_eq!(client.get("k").await.unwrap().header.term, term);
+}
+
 #[test]
-fn connecting_outside_of_a_runtime_is_an_error() {
-    let error = Client::connect(["127.0.0.1:1"], Options::default()).unwrap_err();
-    assert_eq!(error, ConnectError::NoRuntime);
+fn a_client_can_be_created_outside_of_a_runtime() {
+    Client::connect(["127.0.0.1:1"], Options::default()).unwrap();
 }
 
 #[tokio::test]

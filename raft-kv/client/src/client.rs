@@ -16,6 +16,9 @@ use crate::{ConnectError, Options};
 /// start with. Concurrent requests share one connection. Writes are applied at most once, even if
 /// the client retries them. Clones share the connections and the session.
 ///
+/// Connections and lease renewals run on a thread that all clients of the process share. So a
+/// program keeps its locks while it blocks. Await the calls in any tokio runtime that has timers.
+///
 /// ```no_run
 /// use raft_kv_client::{Client, Options, WriteError};
 ///
@@ -47,9 +50,6 @@ impl Client {
     ///
     /// # Errors
     /// See [`ConnectError`].
-    ///
-    /// # Panics
-    /// If the tokio runtime has no timers or no I/O.
     pub fn connect<E>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,

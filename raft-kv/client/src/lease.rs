@@ -166,7 +166,8 @@ impl Lease {
 
         // Revoke in a task, so that the lease is revoked even if the caller stops waiting.
         let release = self.client.pending_releases.begin();
-        let revoked = tokio::spawn(async move {
+        let runtime = self.client.inner.runtime().clone();
+        let revoked = runtime.spawn(async move {
             let _release = release;
             self.client.revoke(self.id).await
         });
@@ -417,7 +418,7 @@ impl Client {
         let (renewals, revoke) = oneshot::channel();
         // Remove the caller's deadline, because the renewal task outlives it.
         let client = self.without_deadline();
-        tokio::spawn(renew_until_dropped(
+        self.inner.runtime().spawn(renew_until_dropped(
             client.clone(),
             id,
             ttl,

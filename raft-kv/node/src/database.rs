@@ -122,7 +122,7 @@ impl<D: Database> DatabaseHandle<D> {
     /// apart from creating empty tables.
     ///
     /// This returns when the node runs. [`DatabaseHandle::ready`] waits for the cluster. Must be
-    /// called in a tokio runtime with its time and I/O drivers enabled.
+    /// called in a tokio runtime with timers.
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`]. It rejects a database that belongs to another

@@ -56,8 +56,7 @@ impl<M: StateMachine<Output = Encoded>> NodeHandle<M> {
     /// must not have applied anything, because the node applies the whole log to it.
     ///
     /// This returns when the node runs. [`NodeHandle::ready`] waits for the cluster. Must be called
-    /// in a tokio runtime with its time and I/O drivers enabled. The node's connections run there,
-    /// so a blocking program needs a multi-thread runtime.
+    /// in a tokio runtime with timers. The node has a thread of its own, but ends with that runtime.
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].

@@ -47,9 +47,6 @@ impl<T: State> Replicated<T> {
     /// [`read_local`](Self::read_local) shows what the node knows to be committed. That may lack
     /// the last commands, especially after a crash. [`ready`](Self::ready) waits for the cluster.
     ///
-    /// The node's connections run on the current tokio runtime, so a blocking program needs a
-    /// multi-thread runtime.
-    ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
     pub async fn start_without_waiting(config: NodeConfig) -> Result<Self, StartError> {

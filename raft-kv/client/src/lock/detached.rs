@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{CommandReply, Condition, LeaseId, Operation, Revision, Token};
-use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout_at};
 
 use super::acquire::{position_if_key_created, send_enqueue_transaction, sleep_until_deadline};
@@ -161,7 +160,6 @@ impl AcquireDetached {
             let deletion = lock_queue::delete_unless_rewritten(position.own_kv());
             let key = QueuedKey {
                 client: client.clone(),
-                runtime: Handle::current(),
                 // Keep the key if an earlier call has acquired the lock (rule 2).
                 deletion: (!is_held).then_some(deletion),
             };
@@ -196,7 +194,6 @@ into_future!(AcquireDetached::acquire -> DetachedLock, LockError);
 struct QueuedKey {
     /// The client for the writes of the key. It keeps trying until the lease would have expired.
     client: Client,
-    runtime: Handle,
     /// Undoes the call's last write. None if the key must stay.
     deletion: Option<Operation>,
 }
@@ -206,7 +203,7 @@ impl Drop for QueuedKey {
         if let Some(deletion) = self.deletion.take() {
             let client = self.client.clone();
             let release = client.pending_releases.begin();
-            self.runtime.spawn(async move {
+            self.client.inner.runtime().spawn(async move {
                 let _ = write(&client, deletion).await;
                 drop(release);
             });
@@ -267,7 +264,10 @@ async fn complete_write<T: Send + 'static>(
     write: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, LockError> {
     let release = client.pending_releases.begin();
-    let task = tokio::spawn(async move { (write.await, release) });
+    let task = client
+        .inner
+        .runtime()
+        .spawn(async move { (write.await, release) });
     match timeout_at(client.deadline(), task).await {
         Ok(Ok((result, _release))) => Ok(result),
         // The task fails only if the runtime shuts down.

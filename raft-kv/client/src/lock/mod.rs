@@ -148,10 +148,11 @@ impl Lock {
 
         let mut key_watcher = JoinSet::new();
         let reporter = key_loss.clone_handle();
-        key_watcher.spawn(async move {
+        let watch_key = async move {
             wait_until_key_lost(holder).await;
             reporter.mark_lost().await;
-        });
+        };
+        key_watcher.spawn_on(watch_key, client.inner.runtime());
 
         Lock {
             client,

@@ -80,7 +80,8 @@ impl SharedLeaseKey {
             releases: client.pending_releases.clone(),
         };
 
-        tokio::spawn(async move {
+        let runtime = client.inner.runtime().clone();
+        runtime.spawn(async move {
             let give_up = async {
                 lease.lost().await;
                 sleep(CLEANUP_AFTER_LEASE_LOSS_MAX).await;

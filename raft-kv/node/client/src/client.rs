@@ -14,6 +14,7 @@ use raft_node_protocol::Protocol;
 #[cfg(feature = "tls")]
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::access::{ADMIN, Token, encode_common_name_hello, encode_hello};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -24,6 +25,7 @@ use crate::io::ClientIo;
 use crate::machine::{
     self, Extension, Machine, Message, ReadFrom, RequestOutcome, StreamKey, Submission,
 };
+use crate::runtime_thread::{client_runtime, open_in};
 
 /// How often `Client::wait_for_permanent_failure` polls the machine.
 const FAILURE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +66,7 @@ pub struct Options {
     pub token: Option<Token>,
     /// Opens all connections, for nodes that use their application's custom transport. If this is
     /// set, the endpoints are addresses of that transport, `tls_dir` has no effect, and the client
-    /// acts as `admin` unless it has a token.
+    /// acts as `admin` unless it has a token. Tunnels open in the runtime that creates the client.
     pub tunnels: Option<Tunnels>,
     /// For a client in the process of a node: whether its user is authenticated only by the common
     /// name of a certificate.
@@ -146,12 +148,9 @@ pub enum ConnectError {
     /// A token was given without TLS, so others could read it in transit.
     #[error("a token needs TLS: also give the directory with the ca.crt of the cluster")]
     TokenWithoutTls,
-    /// The client was created outside of a tokio runtime.
-    #[error(
-        "a client must be created inside a tokio runtime; a blocking program needs a multi-thread runtime, which renews its \
-         locks and leases between the calls of `block_on`"
-    )]
-    NoRuntime,
+    /// The thread that serves the connections of all clients cannot be started.
+    #[error("cannot start a thread: {0}")]
+    Thread(String),
 }
 
 /// Loads the certificates in a directory. Returns their TLS transport, and the user that they
@@ -224,9 +223,6 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// See [`ConnectError`].
-    ///
-    /// # Panics
-    /// If the tokio runtime has no timers or no I/O.
     pub fn connect<E>(
         endpoints: impl IntoIterator<Item = E>,
         mut options: Options,
@@ -236,7 +232,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     {
         let (transport, user) = match (&options.tunnels, &options.tls_dir) {
             (Some(tunnels), _) => (
-                Arc::new(tunnels.clone()) as Arc<dyn Transport>,
+                open_in(Handle::try_current().ok(), tunnels.clone()),
                 ADMIN.into(),
             ),
             (None, Some(dir)) => load_tls_transport(dir)?,
@@ -292,9 +288,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 endpoint: endpoint.clone(),
             });
         }
-        if tokio::runtime::Handle::try_current().is_err() {
-            return Err(ConnectError::NoRuntime);
-        }
+
+        // A node creates its clients on its own threads.
+        let runtime = match &local_node {
+            Some(_) => Handle::current(),
+            None => client_runtime().map_err(|error| ConnectError::Thread(error.to_string()))?,
+        };
 
         let seed = options
             .seed
@@ -331,7 +330,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             local_node,
         };
         let inner = ClientInner {
-            io: ClientIo::start(machine, connector),
+            io: ClientIo::start(machine, connector, runtime),
             permits: Semaphore::new(permits),
             endpoints,
             stream_bytes_max,
@@ -370,6 +369,11 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             TimeLimit::Timeout(_) => self.clone(),
             TimeLimit::Deadline(_) => self.timeout(self.inner.timeout),
         }
+    }
+
+    /// The runtime of the client's connections, for other tasks that the application must not stall.
+    pub fn runtime(&self) -> &Handle {
+        &self.inner.io.runtime
     }
 
     /// The endpoints that were given to the client.

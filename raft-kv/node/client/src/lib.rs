@@ -30,6 +30,7 @@ mod io;
 pub mod machine;
 mod membership_change;
 mod overview;
+mod runtime_thread;
 mod status_info;
 mod status_table;
 
@@ -43,6 +44,7 @@ pub use health::Health;
 pub use in_process::{LocalNode, ResponseCallback, SocketReservation};
 pub use membership_change::{JoinAs, MemberChange, Members};
 pub use overview::{Member, Overview};
+pub use runtime_thread::{RuntimeThread, client_runtime, open_in, paused_runtime};
 pub use status_info::{ClusterInfo, MemberInfo, MemberKind, NodeInfo, member_infos, node_info};
 pub use status_table::{Column, MemberRow, member_cell, member_row};
 

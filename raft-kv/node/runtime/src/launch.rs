@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use raft_core::{Identity, Index, NodeId};
 use raft_net_tcp::advanced::Secured;
 use raft_net_tcp::{BindError, Listener};
+use raft_node_client::RuntimeThread;
 use raft_node_disk::{
     BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch_entries,
     output_hashes_file,
@@ -50,7 +51,6 @@ use crate::threads::DiskThreads;
 use crate::threads::cpu_wait::CpuMonitor;
 use crate::threads::handshake_thread;
 use crate::threads::marker_file::MarkerFile;
-use crate::threads::tokio_runtime::RuntimeThread;
 use crate::{cluster_retirement, random_u64};
 
 /// Limit on the accepted HTTP connections that are queued for the HTTP server.
@@ -265,8 +265,7 @@ impl<S: Service> PortSettings<S> {
                 .set_members(replica.identity().member, raft.membership());
         }
 
-        // A custom transport gets no handshake thread: its code and its streams must stay in the
-        // application's runtime.
+        // A custom transport needs no handshake thread, because the application secures its streams.
         let handshakes = match config.transport {
             Some(_) => None,
             None => Some(handshake_thread::shared_thread().map_err(StartError::Thread)?),

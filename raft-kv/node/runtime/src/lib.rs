@@ -72,6 +72,7 @@ pub use port::http::{HttpPort, ServeHttp};
 pub use port::network_config::network_config_for_timeouts;
 pub use port::security::NodeSecurity;
 pub use raft_net_tcp::{BindError, Remote, Tunnel};
+pub use raft_node_client::RuntimeThread;
 pub use raft_node_protocol::RequestKind;
 pub use scheduler::{BackgroundJob, ManualDriver, Scheduler};
 pub use service::{
@@ -80,7 +81,6 @@ pub use service::{
 };
 pub use threads::cached_value::Cached;
 pub use threads::disk_use::DiskUse;
-pub use threads::tokio_runtime::RuntimeThread;
 
 /// Returns a random number, seeded by the operating system through the keys of a `RandomState`.
 pub(crate) fn random_u64() -> u64 {

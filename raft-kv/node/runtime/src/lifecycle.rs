@@ -108,6 +108,14 @@ impl Lifecycle {
         }
     }
 
+    /// Like [`ended`](Self::ended), but the future does not keep the node running.
+    pub(crate) fn wait_for_end(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut exit = self.exit.clone();
+        async move {
+            let _ = exit.wait_for(Option::is_some).await;
+        }
+    }
+
     pub(crate) async fn ended(&self) -> Exit {
         let mut exit = self.exit.clone();
         let ended = exit.wait_for(Option::is_some).await;

@@ -115,7 +115,8 @@ fn connect(
     let (caller_stream, mut caller_relay) = duplex(BUFFER_BYTES);
     let (callee_stream, mut callee_relay) = duplex(BUFFER_BYTES);
     transport.accept(Tunnel::new(callee_stream, caller.clone()));
-    tokio::spawn(async move {
+    // Relay on another thread, so that a test that blocks does not cut the links.
+    raft_node_client::client_runtime()?.spawn(async move {
         tokio::select! {
             // Check for a cut first, so that no bytes pass after it.
             biased;

@@ -102,7 +102,7 @@ fn submit_write(value: &'static str) -> impl FnOnce(&mut Machine, Time, Time) ->
 async fn requests_queued_on_a_closing_connection_may_be_applied() {
     let (leader, address) = FakeLeader::start().await;
     let machine = Machine::new(machine::Config::default(), [address], 1);
-    let io = ClientIo::start(machine, plain_connector());
+    let io = ClientIo::start(machine, plain_connector(), Handle::current());
     let later = Duration::from_secs(60);
     let receiver = io
         .submit_with(submit_write("first"), io.start + later)
@@ -144,7 +144,7 @@ fn requests_fail_when_the_tokio_runtime_shuts_down() {
     let io = runtime.block_on(async {
         let unreachable_endpoints = ["127.0.0.1:1".to_owned()];
         let machine = Machine::new(machine::Config::default(), unreachable_endpoints, 1);
-        ClientIo::start(machine, plain_connector())
+        ClientIo::start(machine, plain_connector(), Handle::current())
     });
     let later = io.start + Duration::from_secs(60);
     let open = io.submit_with(submit_write("first"), later).ok().unwrap();
@@ -162,7 +162,7 @@ fn requests_fail_when_the_tokio_runtime_shuts_down() {
 async fn requests_fail_after_a_panic_of_the_machine() {
     let unreachable_endpoints = ["127.0.0.1:1".to_owned()];
     let machine = Machine::new(machine::Config::default(), unreachable_endpoints, 1);
-    let io = ClientIo::start(machine, plain_connector());
+    let io = ClientIo::start(machine, plain_connector(), Handle::current());
     let later = io.start + Duration::from_secs(60);
     let open = io.submit_with(submit_write("first"), later).ok().unwrap();
     let panics = || io.update(|_, _| panic!("as a bug of the machine would"));
@@ -175,7 +175,7 @@ async fn requests_fail_after_a_panic_of_the_machine() {
 async fn dropping_the_io_layer_closes_its_connections() {
     let (leader, address) = FakeLeader::start().await;
     let machine = Machine::new(machine::Config::default(), [address], 1);
-    let io = ClientIo::start(machine, plain_connector());
+    let io = ClientIo::start(machine, plain_connector(), Handle::current());
     let later = io.start + Duration::from_secs(60);
     let outcome = io
         .submit_with(submit_write("first"), later)

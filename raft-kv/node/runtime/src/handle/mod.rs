@@ -33,6 +33,7 @@ use crate::monitoring::{LogTail, MonitorRequest};
 use crate::node_control::{NodeControl, NodeError, SharedNode};
 use crate::node_loop::inbox::LocalEvent;
 use crate::service::{BackendOf, ProtocolOf, Service};
+use crate::threads::node_thread::NodeThread;
 
 pub use change_stream::Changes;
 
@@ -63,12 +64,27 @@ struct LoopChannels<S: Service> {
 }
 
 impl<S: Service> Handle<S> {
-    /// Starts a node, and returns when it runs. Must be called in a tokio runtime with its time and
-    /// I/O drivers enabled.
+    /// Starts a node, and returns when it runs. Must be called in a tokio runtime with timers. The
+    /// node has a thread of its own, but ends with that runtime.
     ///
     /// # Errors
     /// Fails if the node cannot start. See [`StartError`].
     pub async fn start(
+        mut config: NodeConfig,
+        application: Application<S>,
+    ) -> Result<Self, StartError> {
+        if let Some(transport) = &mut config.transport {
+            transport.open_in_current_runtime();
+        }
+
+        let thread = NodeThread::start().map_err(StartError::Thread)?;
+        let starting = Box::pin(Self::start_in_current_runtime(config, application));
+        let handle = thread.run(starting).await?;
+        thread.keep_until(handle.control.node.lifecycle.wait_for_end());
+        Ok(handle)
+    }
+
+    async fn start_in_current_runtime(
         config: NodeConfig,
         application: Application<S>,
     ) -> Result<Self, StartError> {
@@ -326,8 +342,7 @@ impl<S: Service> Handle<S> {
         Ok(backup.summary())
     }
 
-    /// Runs blocking disk I/O on another thread. The node loop may share the current thread, and a
-    /// hanging disk must not block it.
+    /// Runs blocking disk I/O on another thread, so that a hanging disk does not block the caller's.
     async fn run_blocking_io<T, E>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,

@@ -3,7 +3,9 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_net_tcp::{Tunnel, Tunnels};
+use raft_net_tcp::{Transport, Tunnel, Tunnels};
+use raft_node_client::open_in;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tracing::debug;
 
@@ -21,7 +23,9 @@ const BACKLOG: usize = 128;
 /// receives, and limits its connections.
 #[derive(Clone, Debug)]
 pub struct CustomTransport {
-    pub(crate) tunnels: Tunnels,
+    tunnels: Tunnels,
+    /// The application's runtime, in which the tunnels open. None until the node starts.
+    runtime: Option<Handle>,
     /// The queue for incoming tunnels of the node that was last started with this transport.
     incoming_queue: Arc<Mutex<Option<mpsc::Sender<Tunnel>>>>,
 }
@@ -39,6 +43,7 @@ impl CustomTransport {
     {
         Self {
             tunnels: Tunnels::new(open),
+            runtime: None,
             incoming_queue: Arc::default(),
         }
     }
@@ -53,6 +58,15 @@ impl CustomTransport {
         if queue.is_none_or(|queue| queue.try_send(tunnel).is_err()) {
             debug!("a tunnel is closed, because its node does not run or is busy");
         }
+    }
+
+    pub(crate) fn open_in_current_runtime(&mut self) {
+        self.runtime = Some(Handle::current());
+    }
+
+    /// Returns the transport with which the node opens tunnels, and reads their identities.
+    pub(crate) fn tunnels(&self) -> Arc<dyn Transport> {
+        open_in(self.runtime.clone(), self.tunnels.clone())
     }
 
     /// Attaches a node to this transport, and returns the queue of the tunnels accepted from now

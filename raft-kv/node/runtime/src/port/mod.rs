@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_net_tcp::{Link, Listener, Role, Sender};
+use raft_node_client::RuntimeThread;
 use raft_node_protocol::Problem;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
@@ -24,7 +25,6 @@ use crate::cluster_retirement::RetirementNotice;
 use crate::node_loop::inbox::{Inbox, LocalEvent};
 use crate::peers::incoming::serve_peer;
 use crate::service::Service;
-use crate::threads::tokio_runtime::RuntimeThread;
 use handshake::HandshakePolicy;
 use security::NodeSecurity;
 

@@ -65,7 +65,7 @@ impl NodeSecurity {
         http_versions: &'static [&'static str],
     ) -> Result<Self, NodeConfigError> {
         if let Some(custom) = &config.transport {
-            let tunnels: Arc<dyn Transport> = Arc::new(custom.tunnels.clone());
+            let tunnels = custom.tunnels();
             // Every tunnel is authenticated, so none has to be refused when authentication is
             // enabled.
             return Ok(Self {

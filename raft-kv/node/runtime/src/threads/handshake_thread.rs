@@ -9,7 +9,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::tokio_runtime::RuntimeThread;
+use raft_node_client::RuntimeThread;
 
 static SHARED_THREAD: Mutex<Weak<RuntimeThread>> = Mutex::new(Weak::new());
 

@@ -31,9 +31,9 @@ pub(crate) mod disk_workers;
 pub(crate) mod handshake_thread;
 pub(crate) mod log_io;
 pub(crate) mod marker_file;
+pub(crate) mod node_thread;
 mod on_demand_thread;
 pub(crate) mod scrub;
-pub(crate) mod tokio_runtime;
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
