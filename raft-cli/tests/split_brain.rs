@@ -113,7 +113,6 @@ async fn other_commands_stop_if_the_endpoints_belong_to_two_clusters() {
     let _first = start_store(site.sole_voter_config(1)).await;
     let _second = start_store(site.sole_voter_config(2)).await;
 
-    let backup = format!("snapshot save {:?}", site.dir(4));
     for command in [
         "get k",
         "get k --stale",
@@ -125,7 +124,7 @@ async fn other_commands_stop_if_the_endpoints_belong_to_two_clusters() {
         "member remove 3",
         "check",
         "check --files",
-        &backup,
+        "snapshot save never-written.snap",
     ] {
         let result = site.cli(&[1, 2], command);
         result

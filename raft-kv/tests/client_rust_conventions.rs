@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use std::time::Duration;
-
 use futures_util::{StreamExt, TryStreamExt};
 use raft_kv::client::{AdminError, Client, MemberChange, Options, ReadFrom, WatchError};
 use raft_kv_state::backup::Backup;

@@ -52,7 +52,7 @@ async fn a_client_of_the_next_release_gets_the_status() {
         .unwrap();
 
     let mut link = connect(&config).await;
-    assert_eq!(link.version, 3);
+    assert_eq!(link.version, wire::PROTOCOL_VERSIONS.max);
     assert_eq!(status(&mut link).await.id, 1);
     stop(&server).await;
 }

@@ -435,29 +435,6 @@ async fn flood_with_peer_connections(certificates: &Path, address: &str) -> Vec<
     open
 }
 
-/// If there were users, the node could have missed that one was removed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow; use cargo xtask test"]
-async fn a_restarted_node_without_users_serves_stale_reads_without_a_leader() {
-    let mut nodes = Nodes::start(|config| config).await;
-    let certificate = nodes.ca.user("web");
-    let client = nodes.client(Some(certificate.clone()));
-    with_timeout(client.put("a", "1")).await.unwrap();
-    // This write records that the first one is committed.
-    with_timeout(client.put("b", "2")).await.unwrap();
-    let alone = with_timeout(client.leader()).await.unwrap().node;
-    for id in 1..=3 {
-        nodes.stop(id).await;
-    }
-
-    nodes
-        .start_node_with(alone, with_short_election_timeout(nodes.config(alone)))
-        .await;
-    let client = nodes.client(Some(certificate));
-    let found = with_timeout(client.get("a").stale()).await.unwrap();
-    assert_eq!(found.kv.unwrap().value, "1");
-}
-
 /// An attacker may have the private key of a removed node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]

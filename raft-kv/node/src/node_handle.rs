@@ -11,7 +11,6 @@ use bytes::Bytes;
 use raft_node_machine::backup_file::{EncodedState, Summary};
 use raft_node_machine::{AnyMachine, StateMachine};
 use raft_node_protocol::wire::Encoded;
-use raft_node_replica::Freshness;
 use raft_node_runtime::{
     AnyService, BackendOf, Changes, Handle, NodeConfig, NodeControl, NodeError, StartError,
 };

@@ -71,7 +71,10 @@ fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
 fn restore_all(cluster: &TestCluster, file: &Path) {
     for id in cluster.ids() {
         let message = restore(cluster, id, file).success().unwrap();
-        assert!(message.contains("by the clock"), "{message}");
+        assert!(
+            message.contains("time at which the cluster forms"),
+            "{message}"
+        );
     }
 }
 

@@ -187,12 +187,13 @@ impl Watchdog {
 
             if let Some(cause) = self.end_cause_if_finished(now) {
                 let killed = ProcessStatus::Signaled(Signal::KILL.as_raw());
+                let gone = self.processes.are_gone();
                 return self.send_to_holder(WatchdogMessage::Ended {
                     // Report SIGKILL if there is no exit status, because the killed command still
                     // hangs.
                     status: self.status.unwrap_or(killed),
                     cause,
-                    gone: self.processes.are_gone(),
+                    gone,
                 });
             }
             self.wait_for_event(now);

@@ -60,7 +60,7 @@ use crate::components::writes::PendingWrites;
 use crate::components::{LocalNode, Outbox};
 use crate::fetch::Requester;
 use crate::unstarted_members::UnstartedMembers;
-use crate::{Action, Backend, ContactedNode, Defragmentation, Fatal, Notice, Verdict};
+use crate::{Action, Backend, ContactedNode, Defragmentation, Fatal, Notice};
 
 /// The logic of one node, without I/O. `W` and `R` are the waiters of writes and reads.
 pub struct Replica<B: Backend, W, R> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_core::tuning::{self, DiskSummary};
 use raft_core::{
     Boot, ClusterId, Config, ConfigError, HardState, Identity, Index, LogId, MemberId, Membership,
-    NodeId, RecoverError, Snapshot, StateMachineKind, Term,
+    RecoverError, Snapshot, StateMachineKind, Term,
 };
 use raft_node_machine::hash::BuildInfo;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
