@@ -8,10 +8,14 @@
 //!   identify nodes and users.
 //! - **Under load.** [`handshakes_in`] and [`connect_and_wait`] help when thousands connect at
 //!   once, and [`seed_name_cache`] when DNS is down.
+//! - **Many clients.** A [`Carrier`] lets many links share one connection. With [`last_received`],
+//!   a client can tell a dead connection from a slow response without frequent pings.
 
+pub use crate::channels::Carrier;
 pub use crate::connection::{Connection, Event};
 pub use crate::dial::{connect_and_wait, handshakes_in};
 pub use crate::handshake::PREAMBLE;
+pub use crate::link::{LastReceived, last_received};
 pub use crate::only_tls::OnlyTls;
 pub use crate::peer::seed_name_cache;
 pub use crate::socket::Socket;

@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 use crate::codec::{Decoder, Encoder};
 use crate::config::{NetworkConfig, RoleConfig};
 use crate::error::{CloseReason, SendError};
-use crate::frame::{Body, Frame, KIND_CLOSE, KIND_HELLO, KIND_MAX, KIND_PING};
+use crate::frame::{Body, Frame, HEADER_BYTES, KIND_CLOSE, KIND_HELLO, KIND_MAX, KIND_PING};
 use crate::handshake::{HELLO_BYTES_MAX, Hello, Local, Role};
 use crate::refusal::Refusal;
 
@@ -24,6 +24,12 @@ const PING_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The allowance for bursts: the pings of this much time may arrive together, because this side may
 /// not have read for a while.
 const PING_BURST_WINDOW: Duration = Duration::from_secs(60);
+
+/// The interval between pings to a client that waits for a response. It can then use a short timeout
+/// for its requests, although an idle connection has few pings.
+const BUSY_PING_INTERVAL: Duration = Duration::from_secs(1);
+/// How long those pings continue after a client's last bytes, which may need no response.
+const BUSY_PINGS_DURATION: Duration = Duration::from_secs(10);
 
 /// What happened on a [`Connection`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,6 +106,8 @@ pub struct Connection {
     /// When the other side's next ping would be due at the allowed rate. A flood of pings moves
     /// this time far into the future.
     next_ping_due_at: Duration,
+    /// From when to when a client has sent bytes to this acceptor, if no frame has followed them.
+    unanswered: Option<(Duration, Duration)>,
 }
 
 enum State {
@@ -133,6 +141,8 @@ pub(crate) struct NegotiatedSettings {
 #[derive(Clone, Debug)]
 struct Open {
     role: Role,
+    /// Whether this side has accepted the connection of a client.
+    serves_client: bool,
     silence_timeout: Duration,
     ping_interval: Duration,
     stall_timeout: Duration,
@@ -178,6 +188,7 @@ impl Connection {
             last_send_progress_at: now,
             is_reading: true,
             next_ping_due_at: now,
+            unanswered: None,
         }
     }
 
@@ -214,6 +225,10 @@ impl Connection {
         self.negotiated.expect("the handshake has succeeded")
     }
 
+    pub(crate) fn last_received_at(&self) -> Duration {
+        self.last_received_at
+    }
+
     /// The number of bytes that wait to be sent.
     pub fn transmit_bytes(&self) -> usize {
         self.encoder.unsent_bytes()
@@ -235,12 +250,12 @@ impl Connection {
                     .then(|| self.last_received_at.saturating_add(open.silence_timeout));
 
                 // With unsent bytes, the stall timeout applies. Without any, the next ping is due.
-                let send_timeout = if self.encoder.unsent_bytes() > 0 {
-                    open.stall_timeout
+                let send_deadline = if self.encoder.unsent_bytes() > 0 {
+                    self.last_send_progress_at
+                        .saturating_add(open.stall_timeout)
                 } else {
-                    open.ping_interval
+                    self.ping_due_at(open)
                 };
-                let send_deadline = self.last_send_progress_at.saturating_add(send_timeout);
                 Some(silence_deadline.map_or(send_deadline, |silence_deadline| {
                     silence_deadline.min(send_deadline)
                 }))
@@ -281,6 +296,11 @@ impl Connection {
     pub fn handle_read(&mut self, bytes: usize, now: Duration) {
         self.decoder.record_read(bytes);
         self.last_received_at = now;
+        // A ping is only a header, and needs no response.
+        if bytes > HEADER_BYTES && self.open_state().is_some_and(|open| open.serves_client) {
+            let first = self.unanswered.map_or(now, |(first, _)| first);
+            self.unanswered = Some((first, now));
+        }
         self.decode_frames(now);
 
         // A receiver that always has bytes to read never gets to check its timer.
@@ -339,16 +359,29 @@ impl Connection {
         }
     }
 
+    fn ping_due_at(&self, open: &Open) -> Duration {
+        let idle_at = self
+            .last_send_progress_at
+            .saturating_add(open.ping_interval);
+        let busy_at = self.last_send_progress_at + BUSY_PING_INTERVAL;
+
+        match self.unanswered {
+            // The client's requests wait in the socket.
+            _ if open.serves_client && !self.is_reading => busy_at.min(idle_at),
+            Some((first, last)) if busy_at <= last + BUSY_PINGS_DURATION => {
+                busy_at.max(first + BUSY_PING_INTERVAL).min(idle_at)
+            }
+            _ => idle_at,
+        }
+    }
+
     fn ping_if_due(&mut self, now: Duration) {
         let Some(open) = self.open_state() else {
             return;
         };
 
         // Send no ping behind unsent bytes, because it would only wait for them.
-        let due_at = self
-            .last_send_progress_at
-            .saturating_add(open.ping_interval);
-        if self.encoder.unsent_bytes() == 0 && now >= due_at {
+        if self.encoder.unsent_bytes() == 0 && now >= self.ping_due_at(open) {
             self.encoder.push_frame(KIND_PING, 0, &Body::default());
             // Restart the stall timeout, so that the other side has all of it to read the ping.
             self.last_send_progress_at = now;
@@ -424,6 +457,7 @@ impl Connection {
         }
 
         self.encoder.push_frame(kind, request_id, body);
+        self.unanswered = None;
         Ok(())
     }
 
@@ -464,6 +498,7 @@ impl Connection {
     }
 
     fn become_open(&mut self, hello: &Hello, version: u16, now: Duration) {
+        let is_acceptor = matches!(self.state, State::AwaitingAdmission { .. });
         let limits = self.config.role(hello.role);
         // The role's frame size limit replaces the small limit of the handshake.
         self.decoder.set_body_bytes_max(limits.frame_bytes_max);
@@ -474,13 +509,14 @@ impl Connection {
         });
         self.state = State::Open(Open {
             role: hello.role,
+            serves_client: hello.role == Role::Client && is_acceptor,
             silence_timeout: limits.silence_timeout,
             // Send three pings within the other side's silence timeout. The lower bound keeps
             // clients with tiny timeouts from causing a flood of pings.
             ping_interval: limits
                 .ping_interval
                 .min(hello.silence_timeout / 3)
-                .max(limits.ping_interval / 10),
+                .max(BUSY_PING_INTERVAL.min(limits.ping_interval / 10)),
             stall_timeout: limits.stall_timeout,
         });
 

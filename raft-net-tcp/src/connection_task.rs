@@ -52,7 +52,7 @@ pub(crate) enum FrameDestination {
 pub(crate) struct ConnectionTask {
     stream: Box<dyn Stream>,
     connection: Connection,
-    time_origin: Instant,
+    pub(crate) time_origin: Instant,
     timer: Pin<Box<Sleep>>,
     outgoing_frames: Vec<QueuedFrame>,
     received_frames: Vec<Frame>,
@@ -169,6 +169,8 @@ impl ConnectionTask {
             // While the caller is slow, nothing is read. TCP then slows the other side down.
             let reading = match delivery {
                 FrameDestination::Queue(receive_queue) => {
+                    let received_at = self.connection.last_received_at();
+                    receive_queue.last_received.set(received_at);
                     receive_queue.poll_capacity(cx).is_ready()
                 }
                 FrameDestination::Requests(_) | FrameDestination::Discard => true,

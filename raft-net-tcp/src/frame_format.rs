@@ -108,6 +108,7 @@
 //! - Neither side sends a larger body than the other side accepts.
 //! - Each side sends at least three frames within the silence limit of the other side, PING if
 //!   there is nothing else. It may limit them to ten within its own ping interval.
+//! - An acceptor sends PING each second for a while if it has not answered a client's last frame.
 //! - An acceptor closes the connection of a client that sends more than ten PINGs per second on
 //!   average.
 //!
@@ -187,3 +188,19 @@
 //! - **The caller's protocol** is negotiated in HELLO for each connection. To allow upgrades node
 //!   by node, each release also supports the versions of the previous one.
 //! - **Stored data** (log, snapshots) has its own versions, which this page does not cover.
+//!
+//! # Channels
+//!
+//! Both sides may agree, in their application bytes, that a connection carries *channels*. The
+//! request id of each frame is then the number of a channel, which the dialer chooses and never
+//! uses again.
+//!
+//! | kind | name | body |
+//! |---|---|---|
+//! | 1 | open | the application bytes of the channel's hello; there is no response |
+//! | 2 | data | kind `u8`; request id `u64`; the body of the channel's frame |
+//! | 3 | credit | `u64`: how many further bytes the receiver has taken |
+//! | 4 | close | as in CLOSE |
+//!
+//! A channel's frame counts as its body and 24 bytes. While 4 MiB have no credit, a side sends no
+//! data, except for the last frames before it closes the channel.

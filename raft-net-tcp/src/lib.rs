@@ -13,6 +13,7 @@
 #![warn(missing_debug_implementations)]
 
 pub mod advanced;
+mod channels;
 mod client;
 mod codec;
 mod config;

@@ -5,10 +5,13 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::Stream;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tracing::debug;
 
 use crate::config::RoleConfig;
@@ -116,6 +119,23 @@ pub struct Receiver {
 }
 
 impl Receiver {
+    pub(crate) fn new(
+        receive_queue: Arc<ReceiveQueue>,
+        send_queue: Arc<SendQueue>,
+        task: JoinHandle<()>,
+    ) -> Receiver {
+        Receiver {
+            receive_queue,
+            send_queue,
+            buffered_frames: VecDeque::new(),
+            task,
+        }
+    }
+
+    pub(crate) fn last_received(&self) -> Arc<LastReceived> {
+        self.receive_queue.last_received.clone()
+    }
+
     /// Waits for frames, and returns all that have arrived, in order. The call is cancel safe:
     /// dropping the future loses no frame.
     ///
@@ -225,7 +245,11 @@ pub(crate) fn spawn(
 
     // A full send queue rejects frames, because the caller can wait or give up.
     let send_queue = Arc::new(SendQueue::new(limits, Overflow::Reject));
-    let receive_queue = Arc::new(ReceiveQueue::new(limits.receive_queue_bytes));
+    let last_received = Arc::new(LastReceived {
+        time_origin: task.time_origin,
+        micros: AtomicU64::new(0),
+    });
+    let receive_queue = Arc::new(ReceiveQueue::new(limits.receive_queue_bytes, last_received));
 
     // The other side's frame size limit is known now. A larger frame fails when it is queued.
     let negotiated = task.connection().negotiated();
@@ -269,11 +293,31 @@ pub(crate) fn spawn(
         remote,
         security,
         sender: Sender::new(send_queue.clone()),
-        receiver: Receiver {
-            receive_queue,
-            send_queue,
-            buffered_frames: VecDeque::new(),
-            task,
-        },
+        receiver: Receiver::new(receive_queue, send_queue, task),
     }
+}
+
+/// Tells when a connection last received bytes, even of a ping or of an incomplete frame.
+#[derive(Debug)]
+pub struct LastReceived {
+    time_origin: Instant,
+    micros: AtomicU64,
+}
+
+impl LastReceived {
+    /// The time of the last bytes.
+    pub fn at(&self) -> Instant {
+        self.time_origin + Duration::from_micros(self.micros.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set(&self, since_origin: Duration) {
+        let micros = since_origin.as_micros().try_into().unwrap_or(u64::MAX);
+        self.micros.store(micros, Ordering::Relaxed);
+    }
+}
+
+/// Follows when a link last received bytes. A listener sends a ping each second while a client waits
+/// for its response, so a few seconds of silence after a request mean that something has failed.
+pub fn last_received(link: &Link) -> Arc<LastReceived> {
+    link.receiver.last_received()
 }

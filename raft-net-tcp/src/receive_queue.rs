@@ -2,17 +2,19 @@
 //!
 //! When the queue is full, the connection's task stops reading. TCP then slows the other side down.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use crate::error::CloseReason;
 use crate::frame::{Frame, HEADER_BYTES};
+use crate::link::LastReceived;
 use crate::lock_and_waker::{WakerSlot, lock};
 
 #[derive(Debug)]
 pub(crate) struct ReceiveQueue {
     inner: Mutex<ReceiveQueueState>,
     bytes_max: usize,
+    pub(crate) last_received: Arc<LastReceived>,
 }
 
 #[derive(Debug, Default)]
@@ -25,10 +27,11 @@ struct ReceiveQueueState {
 }
 
 impl ReceiveQueue {
-    pub(crate) fn new(bytes_max: usize) -> ReceiveQueue {
+    pub(crate) fn new(bytes_max: usize, last_received: Arc<LastReceived>) -> ReceiveQueue {
         ReceiveQueue {
             inner: Mutex::default(),
             bytes_max,
+            last_received,
         }
     }
 

@@ -7,6 +7,7 @@
 )]
 
 mod allocation;
+mod channels;
 mod client;
 mod common;
 mod frame_codec;
