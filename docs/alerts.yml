@@ -191,6 +191,16 @@ groups:
           summary: "a client of {{ $labels.instance }} keeps using up its share of the memory budget for {{ $labels.budget }}"
           description: "The client's requests are delayed or rejected. The node's log names the user."
 
+      - alert: RaftKvTooManyClients
+        expr: >-
+          raft_kv_client_slots_used{job="etcd-raft-kv"} > 0.9 * raft_kv_client_slots_limit{job="etcd-raft-kv"}
+          or raft_kv_clients_waiting{job="etcd-raft-kv"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is at or near its limit on client connections"
+          description: "At the limit, holders keep their locks, but further clients must wait. Raise the limit on open files or the memory of every node. `raft-cli status` says if only one user is affected."
+
       - alert: RaftKvNoBackup
         # One backup from any node is enough. A restarted node reports 0, so older samples count too.
         # A cluster that is younger than two days has no samples with that offset, so it needs none yet.

@@ -53,6 +53,7 @@ tests:
       - {eval_time: 100m, alertname: RaftKvStateFull}
       - {eval_time: 100m, alertname: RaftKvShareUsedSoon}
       - {eval_time: 100m, alertname: RaftKvMemoryShareUsed}
+      - {eval_time: 100m, alertname: RaftKvTooManyClients}
       - {eval_time: 100m, alertname: RaftKvNoBackup}
 
   - name: a cluster that is younger than two days needs no backup yet
@@ -99,6 +100,7 @@ tests:
       - {series: 'raft_kv_damaged_files{job="etcd-raft-kv", instance="a"}', values: '2x3000'}
       - {series: 'raft_kv_diverged_members{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_state_not_comparable{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
+      - {series: 'raft_kv_clients_waiting{job="etcd-raft-kv", instance="a"}', values: '5x3000'}
       # A single failure.
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="files"}', values: '0x2951 1x48'}
     promql_expr_test:
@@ -126,4 +128,5 @@ tests:
           - {labels: '{alertname="RaftKvStateFull"}', value: 1}
           - {labels: '{alertname="RaftKvShareUsedSoon"}', value: 1}
           - {labels: '{alertname="RaftKvMemoryShareUsed"}', value: 1}
+          - {labels: '{alertname="RaftKvTooManyClients"}', value: 1}
           - {labels: '{alertname="RaftKvNoBackup"}', value: 1}

@@ -25,6 +25,7 @@ mod client_examples;
 #[cfg(feature = "test-util")]
 mod client_fake_cluster;
 mod client_rust_conventions;
+mod crowds;
 mod custom_state_recovery;
 mod disk_rollbacks;
 #[cfg(feature = "etcd")]
@@ -35,7 +36,6 @@ mod expired_leader_certificate;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod failing_disk;
 mod foreign_data_directories;
-mod forwarding_limits;
 mod http;
 mod killed_leader;
 mod limits;

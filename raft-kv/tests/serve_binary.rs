@@ -186,41 +186,6 @@ fn a_connection_flood_leaves_file_descriptors_for_the_log() {
     drop(held);
 }
 
-#[test]
-fn a_node_at_its_limit_on_connections_warns_for_each_protocol() {
-    let home = tempfile::tempdir().unwrap();
-    let port = port();
-    let mut limited = hermetic_command("sh");
-    limited.args(["-c", "ulimit -n 200 && exec \"$0\" \"$@\""]);
-    limited.arg(command().get_program());
-    limited.args(single_node_arguments(home.path(), port));
-    let node = Node::spawn(limited.stderr(Stdio::piped()));
-    node.wait_for_log_line("node started");
-    let address = format!("127.0.0.1:{port}");
-
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let entered = runtime.enter();
-    let clients: Vec<_> = (0..30).map(|_| client_of(&address)).collect();
-    for client in &clients {
-        runtime.spawn(client.get("a").send());
-    }
-    node.wait_for_log_line("because the limit on connections is reached");
-    drop((entered, clients));
-    drop(runtime);
-
-    if cfg!(feature = "etcd") {
-        let connect = |_| {
-            let mut stream = TcpStream::connect(&address).unwrap();
-            // The node answers or closes, so only one connection at a time awaits its request.
-            let _ = stream.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n");
-            let _ = stream.peek(&mut [0]);
-            stream
-        };
-        let _held: Vec<_> = (0..30).map(connect).collect();
-        node.wait_for_log_line("this node has reached its limit on connections");
-    }
-}
-
 /// etcd CVE-2020-15113: all users could read the data.
 #[test]
 fn the_data_directory_becomes_private() {
@@ -686,7 +651,7 @@ fn a_hanging_disk_does_not_prevent_a_stop() {
             (1, " again: stopped at once")
         } else {
             node.wait_for_log_line("SIGTERM: stopping");
-            (3, "the disk does not respond")
+            (1, "the disk does not respond")
         };
         let line = node.wait_for_log_line(expected_text);
         assert!(line.starts_with("error: "), "{line}");

@@ -6,6 +6,7 @@ mod cluster_choice;
 mod follower_reads;
 mod forwarding;
 mod replaced_cluster;
+mod silence;
 mod slow_nodes;
 mod unavailable_nodes;
 mod watch;

@@ -47,6 +47,10 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
         ProblemKind::StateNearLimit | ProblemKind::StateFull => {
             "for more space, raise --state-max of every node".into()
         }
+        ProblemKind::TooManyConnections => {
+            "raise the limit on open files (`ulimit -n`) or the memory of every node".into()
+        }
+        ProblemKind::TooManyUserConnections => "give some clients another user".into(),
         ProblemKind::ShareNearLimit => "see `raft-cli user list`".into(),
         ProblemKind::ShareUsed => "see `raft-cli user limit`".into(),
         ProblemKind::HistoryNearLimit => "use `raft-cli compact` or --history-max".into(),

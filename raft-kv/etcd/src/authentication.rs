@@ -3,8 +3,8 @@
 //! The front end has a library client for each identity. The nodes treat its requests like those of
 //! the user's own client, so the nodes enforce the permissions.
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,11 +28,13 @@ use crate::proto::etcdserverpb::{
 };
 use crate::{Call, ClientConnection, DEFAULT_TIMEOUT, grpc_metadata, lock, password};
 
-/// How many of the newest identities keep their library clients without a connection, for senders
-/// that open a connection for each request.
-const IDLE_IDENTITIES_MAX: usize = 256;
-/// How many identities may have a second library client for their streams. Each needs another
-/// connection to the leader.
+/// How long an identity keeps its library client at least while no connection uses it. Some senders
+/// open a connection for each request, and a proxy may send the requests of many identities in turn.
+const IDLE_IDENTITY_LIFETIME: Duration = Duration::from_mins(5);
+/// How many identities may be added within that time, before the idle ones are dropped early. More
+/// would not have a session anyway.
+const NEW_IDENTITIES_MAX: usize = 10_000;
+/// How many identities may have a second library client for their streams.
 const STREAM_CLIENTS_MAX: usize = 256;
 /// How often a stream checks whether its token is still valid.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -189,10 +191,27 @@ pub(crate) struct ClientCache {
 
 #[derive(Default)]
 struct Users {
-    /// A context lives for as long as a connection, a call or `newest` holds it.
-    by_identity: HashMap<Identity, Weak<UserContext>>,
-    /// The contexts that were created last, the oldest first.
-    newest: VecDeque<Arc<UserContext>>,
+    /// The contexts, each with whether it was used since the last sweep.
+    by_identity: HashMap<Identity, (Arc<UserContext>, bool)>,
+    /// When the next sweep is due. None before the first.
+    sweep_at: Option<Instant>,
+    added_since_sweep: usize,
+}
+
+impl Users {
+    /// Drops the contexts that nothing holds, and that were not used since the last sweep.
+    fn sweep_if_due(&mut self) {
+        let now = Instant::now();
+        if self.sweep_at.is_some_and(|at| now < at) && self.added_since_sweep < NEW_IDENTITIES_MAX {
+            return;
+        }
+
+        self.by_identity.retain(|_, (context, was_used)| {
+            std::mem::take(was_used) || Arc::strong_count(context) > 1
+        });
+        self.sweep_at = Some(now + IDLE_IDENTITY_LIFETIME);
+        self.added_since_sweep = 0;
+    }
 }
 
 impl ClientCache {
@@ -219,22 +238,17 @@ impl ClientCache {
         }
 
         let mut users = lock(&self.users);
-        if let Some(context) = users.by_identity.get(sender).and_then(Weak::upgrade) {
-            return Ok(context);
+        users.sweep_if_due();
+        if let Some((context, was_used)) = users.by_identity.get_mut(sender) {
+            *was_used = true;
+            return Ok(context.clone());
         }
 
-        // Remove the ended contexts before the map grows.
-        if users.by_identity.len() == users.by_identity.capacity() {
-            users.by_identity.retain(|_, user| user.strong_count() > 0);
-        }
         let context = UserContext::connect(&self.auth_callbacks, sender).ok_or(NO_LEADER)?;
-        let weak = Arc::downgrade(&context);
-        users.by_identity.insert(sender.clone(), weak);
-
-        if users.newest.len() == IDLE_IDENTITIES_MAX {
-            users.newest.pop_front();
-        }
-        users.newest.push_back(context.clone());
+        users
+            .by_identity
+            .insert(sender.clone(), (context.clone(), true));
+        users.added_since_sweep += 1;
         Ok(context)
     }
 
@@ -452,7 +466,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_authenticated_users_get_cached_clients() {
         let token = Token::generate("web").unwrap();
         let accepts_plaintext = Arc::default();
@@ -521,13 +535,19 @@ mod tests {
             assert_eq!(clients_created.load(Ordering::Relaxed), 1002);
         }
 
-        drop(connections);
-        for number in 1000..10_000 {
-            clients.for_identity(&user(number)).unwrap();
+        // Identities that share one connection keep their clients too, until they are idle.
+        for number in (1000..1300).cycle().take(900) {
+            clients
+                .for_connection(&user(number), &connections[0])
+                .unwrap();
         }
-        let users = &clients.users.lock().unwrap().by_identity;
-        let alive = users.values().filter(|user| user.strong_count() > 0);
-        assert_eq!(alive.count(), IDLE_IDENTITIES_MAX);
-        assert!(users.len() < 4000, "{} entries", users.len());
+        assert_eq!(clients_created.load(Ordering::Relaxed), 1302);
+
+        drop(connections);
+        for _ in 0..2 {
+            tokio::time::advance(IDLE_IDENTITY_LIFETIME).await;
+            clients.for_identity(&web).unwrap();
+        }
+        assert_eq!(clients.users.lock().unwrap().by_identity.len(), 1);
     }
 }

@@ -1,22 +1,23 @@
 //! Fair scheduling of socket reads between connections and users, and limits on their connections.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::thread::{self, ThreadId};
+use std::time::Duration;
 
-use raft_kv_api::access::has_limited_share;
+use raft_kv_api::access::{ADMIN, has_limited_share};
 use raft_net_tcp::Security;
-use raft_node_protocol::connection_limit::ConnectionLimit;
+use raft_node_protocol::connection_limit::{ConnectionLimit, Place, Priority};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use crate::authentication::user_of_certificate;
-use crate::error::{Status, TOO_MANY_REQUESTS};
+use crate::error::{Status, TOO_MANY_CONNECTIONS};
 use crate::lock;
 
 /// The most bytes that a connection reads before it yields. They can be a hundred requests, and all
@@ -27,6 +28,10 @@ use crate::lock;
 const READ_BYTES_MAX: usize = 4 << 10;
 /// Like [`READ_BYTES_MAX`], for an unauthenticated client. Requests can be as short as 13 bytes.
 const UNAUTHENTICATED_READ_BYTES_MAX: usize = 1 << 10;
+
+/// How long a connection waits for a slot at least, before another one of the etcd API can displace
+/// it. gRPC reconnects at once after that, so a crowd would otherwise cause endless handshakes.
+const DISPLACED_AGE_MIN: Duration = Duration::from_secs(10);
 
 type ReadPermitSender = oneshot::Sender<()>;
 
@@ -77,68 +82,57 @@ impl ReadQueue {
 /// The open connections, in groups: one for each user, and one for all unauthenticated clients.
 #[derive(Debug)]
 pub struct ConnectionGroups {
-    limit: ConnectionLimit,
-    by_user: Mutex<BTreeMap<Option<String>, Weak<ConnectionGroup>>>,
+    limit: Arc<ConnectionLimit>,
+    by_user: Mutex<HashMap<Option<String>, Weak<ConnectionGroup>>>,
 }
 
 impl ConnectionGroups {
-    /// Creates an empty set of groups, with a limit on their total number of connections.
-    pub fn new(connections_max: usize) -> Self {
+    /// Creates an empty set of groups, whose connections count against the node's limit.
+    pub fn new(limit: Arc<ConnectionLimit>) -> Self {
         Self {
-            limit: ConnectionLimit::new("etcd", connections_max),
+            limit,
             by_user: Mutex::default(),
         }
     }
 
-    /// Takes a slot for a new connection. None if the node's limit or the user's share is reached.
+    /// Admits a new connection. None if too many wait for a slot. An unauthenticated connection,
+    /// such as a probe of Kubernetes, is limited elsewhere, and counts here only once it logs in.
     pub fn try_add_connection(
         &self,
         security: &Security,
         is_authenticated: bool,
     ) -> Option<ConnectionSlot> {
-        let slot = self.limit.try_take_slot()?;
-
-        // Name the user by the certificate. Without TLS, the name is empty, and has no per-user
-        // limit.
-        let user = is_authenticated.then(|| {
-            user_of_certificate(security)
-                .map(|(name, _)| name)
-                .unwrap_or_default()
-        });
-        let group = self.group_for_user(user.as_deref()).ok()?;
-        Some(ConnectionSlot(Arc::new(Mutex::new(SlotState {
-            user,
-            group,
-            _slot: Some(slot),
-        }))))
+        let slot = ConnectionSlot::default();
+        if is_authenticated {
+            // Without TLS, the name is empty.
+            let user = user_of_certificate(security).map(|(name, _)| name);
+            slot.move_to_user(&user.unwrap_or_default(), self).ok()?;
+        } else {
+            lock(&slot.0).group = self.group_for_user(None);
+        }
+        Some(slot)
     }
 
     /// Returns the group of a user, or for `None` the group of unauthenticated clients. None if the
-    /// user is exempt from limits. Fails if the user has used up its share of the connections.
-    fn group_for_user(&self, user: Option<&str>) -> Result<Option<Arc<ConnectionGroup>>, Status> {
+    /// user is exempt from limits.
+    fn group_for_user(&self, user: Option<&str>) -> Option<Arc<ConnectionGroup>> {
         if user.is_some_and(|user| !has_limited_share(user.as_bytes())) {
-            return Ok(None);
+            return None;
         }
 
         let user = user.map(str::to_owned);
         let mut by_user = lock(&self.by_user);
-        let existing_group = by_user.get(&user);
-        if let Some(group) = existing_group.and_then(Weak::upgrade) {
-            // Each connection holds its group once, and `group` is one more.
-            let connections = Arc::strong_count(&group) - 1;
-            let is_fair = |user: String| self.limit.admits_user(user.as_bytes(), connections);
-            // Reject a user who exceeds a fair share. Unauthenticated connections are limited
-            // elsewhere.
-            if !user.is_none_or(is_fair) {
-                return Err(TOO_MANY_REQUESTS);
-            }
-            return Ok(Some(group));
+        if let Some(group) = by_user.get(&user).and_then(Weak::upgrade) {
+            return Some(group);
         }
 
-        by_user.retain(|_, group| group.strong_count() > 0);
+        // Remove the ended groups before the map grows.
+        if by_user.len() == by_user.capacity() {
+            by_user.retain(|_, group| group.strong_count() > 0);
+        }
         let group = Arc::new(ConnectionGroup::default());
         by_user.insert(user, Arc::downgrade(&group));
-        Ok(Some(group))
+        Some(group)
     }
 }
 
@@ -152,18 +146,43 @@ struct SlotState {
     user: Option<String>,
     /// The group whose read queue the connection uses. None if it shares no queue.
     group: Option<Arc<ConnectionGroup>>,
-    _slot: Option<OwnedSemaphorePermit>,
+    /// The place within the node's limit, which counts for the connection's first user.
+    place: Option<Place>,
+    displaced: Arc<Notify>,
 }
 
 impl ConnectionSlot {
     /// Moves the connection to the group of `user`, as whom the client has authenticated.
     pub(crate) fn move_to_user(&self, user: &str, groups: &ConnectionGroups) -> Result<(), Status> {
         let mut state = lock(&self.0);
+        if state.place.is_none() {
+            let age_min = match user {
+                ADMIN => Duration::ZERO,
+                _ => DISPLACED_AGE_MIN,
+            };
+            let name = user.to_owned().into();
+            let place = groups.limit.admit(name, state.displaced.clone(), age_min);
+            state.place = Some(place.ok_or(TOO_MANY_CONNECTIONS)?);
+        }
+
         if state.user.as_deref() != Some(user) {
-            state.group = groups.group_for_user(Some(user))?;
+            state.group = groups.group_for_user(Some(user));
             state.user = Some(user.to_owned());
         }
         Ok(())
+    }
+
+    /// Whether a request is served, or must wait because the connection has no slot.
+    pub fn admits(&self, priority: Priority) -> bool {
+        let state = lock(&self.0);
+        let place = state.place.as_ref();
+        place.is_none_or(|place| place.check(priority).is_ok())
+    }
+
+    /// Waits until the connection must close to make room for another.
+    pub async fn wait_until_displaced(&self) {
+        let displaced = lock(&self.0).displaced.clone();
+        displaced.notified().await;
     }
 
     fn queue_for_read(&self) -> Option<oneshot::Receiver<()>> {
@@ -320,7 +339,7 @@ mod tests {
 
     #[tokio::test]
     async fn many_connections_of_a_user_get_no_more_reads_than_one() {
-        let groups = ConnectionGroups::new(1000);
+        let groups = ConnectionGroups::new(ConnectionLimit::new(1000, 1));
         let connection = |user: Option<&str>| {
             let security = user.map(with_certificate).unwrap_or_default();
             let group = groups
@@ -378,28 +397,21 @@ mod tests {
 
     #[tokio::test]
     async fn one_user_cannot_take_all_connection_slots() {
-        let groups = ConnectionGroups::new(8);
-        let mut open = Vec::new();
-        while let Some(connection) = groups.try_add_connection(&with_certificate("eve"), true) {
-            open.push(connection);
-        }
-        assert_eq!(open.len(), 4);
+        let groups = ConnectionGroups::new(ConnectionLimit::new(8, 2));
+        let connect = |user| groups.try_add_connection(&with_certificate(user), true);
+        let open: Vec<_> = std::iter::from_fn(|| connect("eve")).collect();
+        let served = open.iter().filter(|slot| slot.admits(Priority::Ordinary));
+        assert_eq!((open.len(), served.count()), (6, 4));
+
         // Authenticating after connecting does not bypass the user's limit.
         let late = groups
             .try_add_connection(&Security::default(), false)
             .unwrap();
         late.move_to_user("eve", &groups).unwrap_err();
         late.move_to_user("web", &groups).unwrap();
-        late.move_to_user("web", &groups).unwrap();
-        groups
-            .try_add_connection(&with_certificate("web"), true)
-            .unwrap();
-        // Without TLS, only the limit for all connections applies.
-        open.extend((0..8).map_while(|_| groups.try_add_connection(&Security::default(), true)));
-        assert_eq!(open.len(), 7);
+        assert!(late.admits(Priority::Ordinary));
+
         drop(open);
-        groups
-            .try_add_connection(&with_certificate("eve"), true)
-            .unwrap();
+        assert!(connect("eve").unwrap().admits(Priority::Ordinary));
     }
 }

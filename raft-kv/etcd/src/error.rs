@@ -158,6 +158,7 @@ statuses! {
     TIMED_OUT = Unavailable "etcdserver: request timed out";
     STOPPING = Unavailable "etcdserver: server stopped";
     SHARED_LOCK_KEY_DELETED = Unavailable "etcdserver: another call with this lease has left the queue; call again";
+    TOO_MANY_CONNECTIONS = Unavailable "etcdserver: this node has too many client connections, in total or of this user; try again later";
     CATCHING_UP = Unavailable "etcdserver: this node has not caught up yet; try again soon";
     LOGIN_UNCONFIRMED = Unavailable "etcdserver: no leader has confirmed the login; try again soon";
     NO_CONNECTION = Unavailable "there is no connection available";

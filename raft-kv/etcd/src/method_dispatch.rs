@@ -1,10 +1,14 @@
 //! Routes each gRPC method of the etcd API to its handler.
 
 use std::future::ready;
+use std::time::Duration;
 
-use tokio::time::timeout_at;
+use raft_node_protocol::connection_limit::Priority;
+use tokio::time::{sleep, timeout_at};
 
-use crate::error::{self, DEADLINE_EXCEEDED, NO_CONNECTION, NO_LEADER, Status};
+use crate::error::{
+    self, DEADLINE_EXCEEDED, NO_CONNECTION, NO_LEADER, Status, TOO_MANY_CONNECTIONS,
+};
 use crate::request_body::RequestReader;
 use crate::streaming_calls::serve_stream;
 use crate::unary_calls::{serve_retryable_read, serve_unary, serve_without_retry};
@@ -12,6 +16,9 @@ use crate::{
     Call, NO_LEADER_TIMEOUT, ResponseFuture, authentication, lease, locks_and_elections,
     maintenance, members, put_delete_compact, range, transaction, users_and_roles, watch,
 };
+
+/// How long a full node waits before it rejects a request. etcd's Go client retries after 25 ms.
+const FULL_NODE_DELAY: Duration = Duration::from_millis(250);
 
 /// Whether a call of `method` may stay open for days. Such calls use the memory budget of streams,
 /// so that they cannot starve short requests.
@@ -24,6 +31,19 @@ pub(crate) fn is_long_lived(method: &str) -> bool {
             | "v3electionpb.Election/Campaign"
             | "v3electionpb.Election/Observe"
     )
+}
+
+/// Classifies a method for the limit on connections.
+fn priority(method: &str) -> Priority {
+    match method.split_once('/').unwrap_or_default() {
+        ("etcdserverpb.Lease", "LeaseGrant") => Priority::Grant,
+        ("etcdserverpb.Lease", "LeaseKeepAlive") => Priority::Renewal,
+        ("etcdserverpb.Maintenance", "Snapshot") => Priority::Operator,
+        ("etcdserverpb.Cluster" | "etcdserverpb.Maintenance" | "grpc.health.v1.Health", _)
+        | ("etcdserverpb.Auth", "Authenticate") => Priority::Probe,
+        _ if is_long_lived(method) => Priority::Stream,
+        _ => Priority::Ordinary,
+    }
 }
 
 /// Returns the error that makes a client retry `method` at another node. Only for a request that
@@ -43,6 +63,14 @@ pub(crate) fn dispatch(call: Call, method: &str, requests: RequestReader) -> Res
         && method != "etcdserverpb.Maintenance/Status"
     {
         return Box::pin(ready(Err(retry_elsewhere_error(method, exclusion.into()))));
+    }
+
+    if !call.connection.group.admits(priority(method)) {
+        let error = retry_elsewhere_error(method, TOO_MANY_CONNECTIONS);
+        return Box::pin(async {
+            sleep(FULL_NODE_DELAY).await;
+            Err(error)
+        });
     }
 
     let deadline = call.caller_deadline;

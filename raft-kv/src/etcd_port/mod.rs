@@ -109,7 +109,7 @@ impl EtcdHandler {
             draining: port.draining.clone(),
             budgets: EtcdBudgets::new(&port.clients.budgets),
             front_end: OnceLock::new(),
-            connection_groups: Arc::new(ConnectionGroups::new(port.client_connections_max)),
+            connection_groups: Arc::new(ConnectionGroups::new(port.connection_limit.clone())),
             progress_interval,
             advisor: config.advisor,
         }
@@ -360,7 +360,7 @@ async fn serve(
         is_authenticated.clone(),
         group.clone(),
     );
-    let stream = FairIo::new(connection.stream, is_authenticated, group);
+    let stream = FairIo::new(connection.stream, is_authenticated, group.clone());
     let written = stream.written_bytes();
     let mut batches = RequestBatches::new(stream);
     let service = service_fn(|request| {
@@ -377,6 +377,7 @@ async fn serve(
         _ = shutdown.changed() => {}
         () = wait_until_security_outdated(site.security(), &client.security) => {}
         () = client.wait_for_unauthenticated_requests(UNAUTHENTICATED_REQUESTS_MAX) => {}
+        () = group.wait_until_displaced() => return,
         () = client.wait_until_stalled(&written) => {
             return info!(
                 remote = ?client.remote_ip,

@@ -90,6 +90,8 @@ fn reads_avoid_a_silent_follower_for_some_time() {
         script.respond(leader, id, Ok(empty_query_reply()));
     }
 
+    // The follower's pings keep its connection open.
+    script.machine.received_bytes(script.now, follower);
     script.advance(5000);
     script.get(400);
     assert!(take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).is_some());

@@ -324,7 +324,6 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
         let connector = Connector {
             timeout: options.connect_timeout,
-            pings_rarely: options.machine.connects_on_demand,
             transport,
             hello,
             local_node,

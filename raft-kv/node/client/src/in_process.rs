@@ -2,6 +2,8 @@
 //! responses are not encoded.
 
 use async_trait::async_trait;
+use bytes::Bytes;
+use raft_net_tcp::{ConnectError, Link};
 use raft_node_protocol::{Protocol, Request, Response};
 use tokio::sync::mpsc;
 
@@ -17,6 +19,14 @@ pub trait LocalNode<P: Protocol>: Send + Sync {
     /// The id of the node's cluster, if this is an address of the node. It is zeros if the node
     /// belongs to none yet.
     fn cluster_id_at(&self, address: &str) -> Option<[u8; 16]>;
+
+    /// The id of the node.
+    fn id(&self) -> u64;
+
+    /// Opens a channel on the connection that all users of this node share to the member at this
+    /// address. None if the client needs a socket of its own.
+    async fn open_channel(&self, address: &str, hello: Bytes)
+    -> Option<Result<Link, ConnectError>>;
 
     /// Asks the node for permission to open a socket to another node, which takes one of its file
     /// descriptors until the result is dropped. None if the node has too many connections.

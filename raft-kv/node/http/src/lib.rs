@@ -53,8 +53,8 @@ pub use web_ui_tabs::{Tab, TabContent, Tabs, Visitor};
 
 /// The limit on open HTTP connections. Further connections get status 503.
 const CONNECTIONS_MAX: usize = 64;
-/// The lower bound of the limit on evictable connections, which is otherwise an eighth of the limit
-/// on client connections. The limit applies separately to connections that wait for their first
+/// The lower bound of the limit on evictable connections, which is otherwise the limit on waiting
+/// clients. The limit applies separately to connections that wait for their first
 /// request, and to unauthenticated connections.
 pub const EVICTABLE_CONNECTIONS_MIN: usize = 64;
 /// Limit on the connections that wait for the thread that serves pages.

@@ -143,7 +143,7 @@ impl Site {
         );
         Self {
             evictable_connections_max: EVICTABLE_CONNECTIONS_MIN
-                .max(port.client_connections_max / 8),
+                .max(port.connection_limit.waiting_max()),
             forwarding: Some(CachedForwardingCheck::new(port.forwarding.clone())),
             ..site
         }

@@ -1,75 +1,393 @@
-//! The limit on the connections of clients, which each protocol of a node has.
+//! The limit on the connections of clients, which all protocols of a node share.
+//!
+//! A full node still accepts connections, but they *wait*: it serves only those of their requests
+//! that have a [`Priority`]. So operators always get in. A waiting client that renews a lease takes
+//! the slot of the newest client without one, so no crowd can take a lock from its holder, even after
+//! a restart. For that to work, a full node gives no lease to further clients once there are as many
+//! leases as slots.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use bytes::Bytes;
+use tokio::sync::Notify;
 use tracing::warn;
 
-use crate::access::is_within_fair_share;
+use crate::access::{ADMIN, is_within_fair_share};
+use crate::{Problem, ProblemKind, Protocol, Request};
 
-/// The minimum time between two warnings about one limit.
+/// The minimum time between two warnings about the limit.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Hands out the slots for connections, and logs a warning when it refuses one.
+/// What a request means for the slot of its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// The request is served only if its connection has a slot, or its user is `admin`.
+    Ordinary,
+    /// The request opens a stream, which needs a slot even if the user is `admin`.
+    Stream,
+    /// The request asks about the cluster, and is always served.
+    Probe,
+    /// An operator's request, which is always served. Its connection must last until it is done.
+    Operator,
+    /// The request is for a new lease.
+    Grant,
+    /// The request renews a lease, and is always served.
+    Renewal,
+}
+
+impl Priority {
+    /// The priority of a request, if the protocol has no leases.
+    pub fn of<P: Protocol>(request: &Request<P>) -> Self {
+        match request {
+            Request::Status | Request::Confirm { .. } => Self::Probe,
+            // Health checks send commands without an operation.
+            Request::Write(command) if command.operation.is_none() => Self::Probe,
+            Request::Admin(_) | Request::Backup { .. } => Self::Operator,
+            Request::Write(_) | Request::App(_) => Self::Ordinary,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Class {
+    /// The connection has a slot, but may lose it to a holder.
+    Ordinary,
+    /// The connection has a slot, and its client has used a lease.
+    Holder,
+    /// The connection has no slot. The oldest of these makes room for a new one.
+    Waiting,
+    /// Like `Waiting`, but only another operator can displace the connection.
+    Operator,
+}
+
+impl Class {
+    fn has_slot(self) -> bool {
+        matches!(self, Self::Ordinary | Self::Holder)
+    }
+}
+
+/// Hands out the slots for connections.
 #[derive(Debug)]
 pub struct ConnectionLimit {
-    protocol: &'static str,
-    max: usize,
-    free_slots: Arc<Semaphore>,
-    last_warning_at: Mutex<Option<Instant>>,
+    slots_max: usize,
+    /// The limit on waiting connections, and also on those of operators.
+    waiting_max: usize,
+    /// The number of leases in the node's state.
+    leases: AtomicUsize,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    /// The connections of each class by their numbers, which rise.
+    classes: [BTreeMap<u64, Entry>; 4],
+    slots_by_user: BTreeMap<Bytes, usize>,
+    last_number: u64,
+    last_warning_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    user: Bytes,
+    opened_at: Instant,
+    displaced: Arc<Notify>,
+}
+
+/// A connection's place within the limit. Dropping it frees that place.
+#[derive(Debug)]
+pub struct Place {
+    limit: Arc<ConnectionLimit>,
+    number: u64,
+    user: Bytes,
+    /// Copies of the connection's class, so that most requests need no lock.
+    has_slot: AtomicBool,
+    is_holder: AtomicBool,
 }
 
 impl ConnectionLimit {
-    /// Creates a limit of `max` connections. `protocol` is its name in the log.
+    /// Creates a limit of `slots_max` connections. Besides them, `waiting_max` may wait, and as many
+    /// may belong to operators.
     #[must_use]
-    pub fn new(protocol: &'static str, max: usize) -> Self {
-        Self {
-            protocol,
-            max,
-            free_slots: Arc::new(Semaphore::new(max)),
-            last_warning_at: Mutex::default(),
+    pub fn new(slots_max: usize, waiting_max: usize) -> Arc<Self> {
+        Arc::new(Self {
+            slots_max,
+            waiting_max,
+            leases: AtomicUsize::new(0),
+            table: Mutex::default(),
+        })
+    }
+
+    /// The number of slots.
+    pub fn slots_max(&self) -> usize {
+        self.slots_max
+    }
+
+    /// The limit on waiting connections.
+    pub fn waiting_max(&self) -> usize {
+        self.waiting_max
+    }
+
+    /// The number of slots in use, and of connections without one.
+    pub fn usage(&self) -> (usize, usize) {
+        let table = self.table();
+        let waiting = table.count(Class::Waiting) + table.count(Class::Operator);
+        (table.used_slots(), waiting)
+    }
+
+    /// Reports the number of leases in the node's state.
+    pub fn set_lease_count(&self, count: usize) {
+        self.leases.store(count, Ordering::Relaxed);
+    }
+
+    /// Admits a new connection, which waits if there is no slot. If too many wait, it displaces the
+    /// oldest, unless that is younger than `displaced_age_min`: then it is refused. `displaced` is
+    /// notified when the new connection must close in turn.
+    pub fn admit(
+        self: &Arc<Self>,
+        user: Bytes,
+        displaced: Arc<Notify>,
+        displaced_age_min: Duration,
+    ) -> Option<Place> {
+        let mut table = self.table();
+        if self.has_room(&table, &user) {
+            return Some(self.add(&mut table, Class::Ordinary, user, displaced));
+        }
+
+        if table.is_warning_due() {
+            warn!("{}", self.refusal(&table, &user));
+        }
+        if table.count(Class::Waiting) >= self.waiting_max {
+            let (&oldest, entry) = table.of(Class::Waiting).first_key_value()?;
+            if entry.opened_at.elapsed() < displaced_age_min {
+                return None;
+            }
+            table.displace(oldest);
+        }
+        Some(self.add(&mut table, Class::Waiting, user, displaced))
+    }
+
+    /// Takes a slot for a socket that this node opens for a user. None if there is no room.
+    pub fn reserve(self: &Arc<Self>, user: Bytes) -> Option<Place> {
+        let mut table = self.table();
+        let has_room = self.has_room(&table, &user);
+        has_room.then(|| self.add(&mut table, Class::Holder, user, Arc::default()))
+    }
+
+    /// The problem for the node's status, if it is full, or if a user has reached its share.
+    pub fn problem(&self) -> Option<Problem> {
+        let table = self.table();
+        if table.used_slots() >= self.slots_max {
+            return Some(self.refusal(&table, b""));
+        }
+
+        let (_, newest) = table.of(Class::Waiting).last_key_value()?;
+        let is_refused = !self.has_room(&table, &newest.user);
+        let text = "a user has reached its share of the connections; the log names it";
+        is_refused.then(|| ProblemKind::TooManyUserConnections.with_text(text))
+    }
+
+    fn add(
+        self: &Arc<Self>,
+        table: &mut Table,
+        class: Class,
+        user: Bytes,
+        displaced: Arc<Notify>,
+    ) -> Place {
+        table.last_number += 1;
+        let number = table.last_number;
+        let entry = Entry {
+            user: user.clone(),
+            opened_at: Instant::now(),
+            displaced,
+        };
+        table.insert(class, number, entry);
+
+        Place {
+            limit: self.clone(),
+            number,
+            user,
+            has_slot: class.has_slot().into(),
+            is_holder: AtomicBool::new(false),
         }
     }
 
-    /// Takes a slot, which is freed when the result is dropped. None if the limit is reached.
-    pub fn try_take_slot(&self) -> Option<OwnedSemaphorePermit> {
-        let slot = self.free_slots.clone().try_acquire_owned().ok();
-        if slot.is_none() && self.is_warning_due() {
-            warn!(
-                protocol = self.protocol,
-                limit = self.max,
-                "this node has reached its limit on connections, and refuses further clients; \
-                 check its limit on open files, which may lower it"
-            );
-        }
-        slot
+    fn has_room(&self, table: &Table, user: &[u8]) -> bool {
+        let free = self.slots_max.saturating_sub(table.used_slots());
+        free > 0 && is_within_fair_share(user, table.slots_of(user), free)
     }
 
-    /// Whether a user who has `held` connections already may keep one more, whose slot is taken.
-    pub fn admits_user(&self, user: &[u8], held: usize) -> bool {
-        let free = self.free_slots.available_permits() + 1;
-        let is_fair = is_within_fair_share(user, held, free);
-        if !is_fair && self.is_warning_due() {
-            warn!(
-                protocol = self.protocol,
-                limit = self.max,
-                user = %String::from_utf8_lossy(user),
-                held,
-                "a user has reached its share of the connections, which is half of what other \
-                 users leave free, and further ones are refused; give some clients another user"
-            );
+    /// Describes why a user gets no slot.
+    fn refusal(&self, table: &Table, user: &[u8]) -> Problem {
+        if table.used_slots() >= self.slots_max {
+            return ProblemKind::TooManyConnections.with_text(format!(
+                "this node has reached its limit of {} client connections, so further clients must wait",
+                self.slots_max
+            ));
         }
-        is_fair
+        ProblemKind::TooManyUserConnections.with_text(format!(
+            "user {} has reached its share of this node's connections, which is {}",
+            String::from_utf8_lossy(user),
+            table.slots_of(user)
+        ))
     }
 
-    fn is_warning_due(&self) -> bool {
-        let last = self.last_warning_at.lock();
-        let mut last = last.unwrap_or_else(PoisonError::into_inner);
+    /// Whether every client with a lease could still get a slot, if this user got one more lease.
+    fn has_room_for_lease(&self, table: &Table, user: &[u8]) -> bool {
+        let slots = if table.used_slots() >= self.slots_max {
+            self.slots_max
+        } else {
+            table.slots_of(user)
+        };
+        self.has_room(table, user) || self.leases.load(Ordering::Relaxed) < slots
+    }
+
+    /// Frees a slot for a holder. A user who has its share can displace only its own clients.
+    fn make_room(&self, table: &mut Table, user: &[u8]) -> bool {
+        if self.has_room(table, user) {
+            return true;
+        }
+
+        let is_below_share = is_within_fair_share(user, table.slots_of(user), self.slots_max / 2)
+            && table.used_slots() >= self.slots_max;
+        let mut newest_first = table.of(Class::Ordinary).iter().rev();
+        let found = newest_first.find(|(_, entry)| is_below_share || entry.user == user);
+        let Some((&number, _)) = found else {
+            return false;
+        };
+        table.displace(number);
+        true
+    }
+
+    /// Locks the table. The lock is never poisoned, because no holder panics.
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Place {
+    /// Whether the priority of a request can still matter.
+    pub fn needs_check(&self) -> bool {
+        !self.is_holder.load(Ordering::Relaxed)
+    }
+
+    /// Decides whether a request of this connection is served, and gives the connection a slot if it
+    /// can have one now.
+    ///
+    /// # Errors
+    /// Why the client must wait.
+    pub fn check(&self, priority: Priority) -> Result<(), Problem> {
+        let has_slot = self.has_slot.load(Ordering::Relaxed);
+        let is_ordinary = matches!(priority, Priority::Ordinary | Priority::Stream);
+        if !self.needs_check() || priority == Priority::Probe || (has_slot && is_ordinary) {
+            return Ok(());
+        }
+
+        let (limit, user) = (&self.limit, &self.user);
+        let mut table = limit.table();
+        let has_room = has_slot || limit.has_room(&table, user);
+        let class = match priority {
+            Priority::Ordinary | Priority::Stream if has_room => Class::Ordinary,
+            Priority::Ordinary if user == ADMIN => return Ok(()),
+            Priority::Grant if has_room && limit.has_room_for_lease(&table, user) => Class::Holder,
+            Priority::Ordinary | Priority::Stream | Priority::Grant => {
+                return Err(limit.refusal(&table, user));
+            }
+            Priority::Renewal if has_room || limit.make_room(&mut table, user) => Class::Holder,
+            Priority::Renewal | Priority::Probe => return Ok(()),
+            Priority::Operator if has_room => Class::Holder,
+            Priority::Operator => Class::Operator,
+        };
+
+        // A connection that was displaced meanwhile is about to close.
+        if let Some(entry) = table.remove(self.number) {
+            if class == Class::Operator
+                && table.count(class) >= limit.waiting_max
+                && let Some((&oldest, _)) = table.of(class).first_key_value()
+            {
+                table.displace(oldest);
+            }
+            table.insert(class, self.number, entry);
+            self.has_slot.store(class.has_slot(), Ordering::Relaxed);
+            self.is_holder
+                .store(class == Class::Holder, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.limit.table().remove(self.number);
+    }
+}
+
+impl Table {
+    fn of(&self, class: Class) -> &BTreeMap<u64, Entry> {
+        let [ordinary, holders, waiting, operators] = &self.classes;
+        match class {
+            Class::Ordinary => ordinary,
+            Class::Holder => holders,
+            Class::Waiting => waiting,
+            Class::Operator => operators,
+        }
+    }
+
+    fn count(&self, class: Class) -> usize {
+        self.of(class).len()
+    }
+
+    fn used_slots(&self) -> usize {
+        self.count(Class::Ordinary) + self.count(Class::Holder)
+    }
+
+    fn slots_of(&self, user: &[u8]) -> usize {
+        self.slots_by_user.get(user).copied().unwrap_or(0)
+    }
+
+    fn insert(&mut self, class: Class, number: u64, entry: Entry) {
+        if class.has_slot() {
+            *self.slots_by_user.entry(entry.user.clone()).or_default() += 1;
+        }
+        let entries = self.classes.get_mut(class as usize);
+        entries.expect("each class has a map").insert(number, entry);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Entry> {
+        let used_slots = self.used_slots();
+        let entry = self
+            .classes
+            .iter_mut()
+            .find_map(|entries| entries.remove(&number))?;
+
+        if self.used_slots() < used_slots
+            && let Some(count) = self.slots_by_user.get_mut(&entry.user)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.slots_by_user.remove(&entry.user);
+            }
+        }
+        Some(entry)
+    }
+
+    fn displace(&mut self, number: u64) {
+        if let Some(entry) = self.remove(number) {
+            entry.displaced.notify_one();
+        }
+    }
+
+    fn is_warning_due(&mut self) -> bool {
+        let last = self.last_warning_at;
         let is_due = last.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
         if is_due {
-            *last = Some(Instant::now());
+            self.last_warning_at = Some(Instant::now());
         }
         is_due
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -167,6 +167,10 @@ pub enum ProblemKind {
     DuplicateProcess,
     /// The leader's heartbeats arrive, but its entries reach no quorum, unless they are very small.
     ReplicationStalled,
+    /// The node has reached its limit on the connections of clients.
+    TooManyConnections,
+    /// A user has reached its share of the node's connections.
+    TooManyUserConnections,
 }
 
 impl ProblemKind {

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Request;
+use crate::connection_limit::Priority;
 use crate::wire::{Chunks, DecodeError, Encoded};
 
 /// The trait bounds of every value inside a request or a reply.
@@ -49,6 +50,11 @@ pub trait Protocol: MessageValue + Copy + Default {
 
     /// Classifies a request for the metrics.
     fn request_kind(request: &Request<Self>) -> RequestKind;
+
+    /// Classifies a request for the limit on connections.
+    fn priority(request: &Request<Self>) -> Priority {
+        Priority::of(request)
+    }
 
     /// Converts a request for a connection with this protocol version.
     fn for_version(request: Self::Request, _version: u16) -> Self::Request {

@@ -233,3 +233,8 @@
 //! If that fails, it closes the connection. Otherwise, its first frame has the kind 18 and the
 //! request id 0. The body is a `u16`: the protocol of all later frames, which the node passes on
 //! unchanged in both directions.
+//!
+//! Since protocol 4, a member needs only one connection for all its clients. Its application blob is
+//! the byte 4, and it carries a channel (`raft-net-tcp/src/frame_format.rs`) for each client, with
+//! that client's information. A member names its node id in the hello of each client connection that
+//! it opens for itself, and so needs no slot at a full node.

@@ -184,6 +184,7 @@ where
             rules: self.rules.clone(),
             access: AccessControlState::default(),
             is_established_leader: false,
+            lease_count: 0,
             has_work: false,
         }
     }

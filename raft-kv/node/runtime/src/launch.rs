@@ -131,9 +131,8 @@ pub(crate) async fn launch<S: Service>(
 
     let (security, addresses) = check_settings(&config, alpn_protocols).await?;
     let security = Arc::new(security);
-    let network = network_config_for_node(&config, open_files_max);
-    let connections_max = network.client.connections_max;
-    let (clients, closer) = Clients::new(&config, &backend, connections_max);
+    let (network, connection_limit) = network_config_for_node(&config, open_files_max);
+    let (clients, closer) = Clients::new(&config, &backend, connection_limit);
 
     let source = ConnectionSource::from_config(&config, addresses);
     let loaded = load_node(&config, backend, build).await?;
@@ -309,7 +308,7 @@ impl<S: Service> BoundPort<S> {
             connections,
             config: config.clone(),
             local_addr: self.listener.local_addr(),
-            client_connections_max: self.dialer.config.client.connections_max,
+            connection_limit: clients.connection_limit.clone(),
             handshake: self.dialer.handshake.clone(),
             forwarding: ForwardingCheck::new(self.dialer.clone()),
             security: self.security.clone(),

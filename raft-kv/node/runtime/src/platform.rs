@@ -1,4 +1,4 @@
-//! Platform-specific code: socket options, the limit on open files, and CPU scheduling.
+//! Platform-specific code: socket options, the limits on open files and memory, and CPU scheduling.
 
 use std::io;
 use std::time::Duration;
@@ -33,6 +33,21 @@ pub(crate) fn allow_address_reuse(socket: &TcpSocket) -> io::Result<()> {
 pub(crate) fn open_files_max() -> Option<u64> {
     cfg_select! {
         unix => rustix::process::getrlimit(rustix::process::Resource::Nofile).current,
+        _ => None,
+    }
+}
+
+/// The memory of the machine, or the limit of this process's container if that is lower. None if the
+/// system does not tell.
+pub(crate) fn memory_bytes() -> Option<u64> {
+    cfg_select! {
+        target_os = "linux" => {
+            let system = rustix::system::sysinfo();
+            let machine = system.totalram as u64 * u64::from(system.mem_unit);
+            // Without a limit, the file is missing, or says "max".
+            let limit = std::fs::read_to_string("/sys/fs/cgroup/memory.max").unwrap_or_default();
+            Some(limit.trim_end().parse().unwrap_or(u64::MAX).min(machine))
+        }
         _ => None,
     }
 }

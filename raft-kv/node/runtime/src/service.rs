@@ -216,6 +216,8 @@ pub struct PollOutcome<A> {
     /// Whether the node is the leader, and has applied an entry of its term. See
     /// [`ObservedState::is_established_leader`].
     pub is_established_leader: bool,
+    /// The number of leases, whose holders a full node must still be able to admit.
+    pub lease_count: usize,
     /// Whether the next round should follow soon, even if nothing happens.
     pub has_work: bool,
 }

@@ -13,6 +13,7 @@ use crate::{
     QueryReply, Rejection, Revision, RevisionError, StepReply, Transaction, TransactionReply,
     Watch, WatchReply, WouldReject, bytes_text,
 };
+use raft_node_protocol::connection_limit::Priority;
 
 /// The first protocol version with [`KvRequest::FilteredWatch`].
 const FILTERED_WATCH_VERSION: u16 = 4;
@@ -75,6 +76,17 @@ impl Protocol for Kv {
             ) => WATCH_REQUEST_KIND,
             Request::App(KvRequest::Access) => RequestKind::Admin,
             _ => RequestKind::of(request),
+        }
+    }
+
+    fn priority(request: &Request) -> Priority {
+        match request {
+            Request::Write(command) if matches!(command.operation, Some(Operation::Grant(_))) => {
+                Priority::Grant
+            }
+            Request::App(KvRequest::Lease(LeaseRequest::KeepAlive { .. })) => Priority::Renewal,
+            Request::App(KvRequest::Watch(_) | KvRequest::FilteredWatch(..)) => Priority::Stream,
+            _ => Priority::of(request),
         }
     }
 

@@ -268,6 +268,7 @@ where
                 is_auth_enabled: rules.is_auth_enabled(),
             },
             is_established_leader: store.is_established_leader(),
+            lease_count: store.lease_count(),
             has_work: has_more_changes || self.long_writes.can_propose_next_write(),
         };
 

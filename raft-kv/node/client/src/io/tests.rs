@@ -82,7 +82,6 @@ impl FakeLeader {
 fn plain_connector() -> Connector<Opaque> {
     Connector {
         timeout: Duration::from_secs(5),
-        pings_rarely: false,
         transport: Arc::new(Plain),
         hello: Bytes::new(),
         local_node: None,

@@ -41,7 +41,8 @@ impl Backoff {
     }
 }
 
-fn with_jitter(delay: Duration, rng: &mut Rng) -> Duration {
+/// Returns a random time between half and all of `delay`.
+pub(super) fn with_jitter(delay: Duration, rng: &mut Rng) -> Duration {
     let max_micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(rng.u64(max_micros / 2..=max_micros))
 }

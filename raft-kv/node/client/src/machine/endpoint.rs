@@ -100,6 +100,10 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) reads_paused_until: Time,
     /// When the first follower read since the node's last response was sent.
     pub(super) silent_since: Option<Time>,
+    /// Since when the node has sent nothing, although it was sent a request.
+    pub(super) awaited_since: Option<Time>,
+    /// When the node last sent anything.
+    pub(super) heard_at: Time,
     /// The earliest time to open a connection for follower reads.
     pub(super) connect_for_reads_at: Time,
     /// Requests for this endpoint only, which wait for the connection.
@@ -136,6 +140,8 @@ impl<E: AppError> Endpoint<E> {
             next_stream_check_at: Time::ZERO,
             reads_paused_until: Time::ZERO,
             silent_since: None,
+            awaited_since: None,
+            heard_at: Time::ZERO,
             connect_for_reads_at: Time::ZERO,
             requests_awaiting_connection: Vec::new(),
         }
@@ -298,6 +304,10 @@ impl<E: AppError> Endpoints<E> {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Endpoint<E>> {
         self.slots.iter().flatten()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Endpoint<E>> {
+        self.slots.iter_mut().flatten()
     }
 
     /// The number of slots, including the free ones.

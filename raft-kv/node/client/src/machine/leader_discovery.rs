@@ -31,8 +31,17 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         Some(since + self.config.suspect_after)
     }
 
+    /// When the next discovery round may begin. A renewal gets in even at a full node.
+    pub(super) fn discovery_due_at(&self) -> Time {
+        if self.urgent_reads.is_empty() {
+            self.next_discovery_at.max(self.turned_away_until)
+        } else {
+            self.next_discovery_at
+        }
+    }
+
     pub(super) fn discover_leader_if_due(&mut self, now: Time) {
-        if !self.needs_leader_discovery(now) || now < self.next_discovery_at {
+        if !self.needs_leader_discovery(now) || now < self.discovery_due_at() {
             return;
         }
 
@@ -323,6 +332,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             endpoint.unavailability = None;
             endpoint.ask_for_reason_at = Time::ZERO;
             endpoint.silent_since = None;
+            endpoint.awaited_since = None;
             endpoint.cut_off_since = None;
             waiting = std::mem::take(&mut endpoint.requests_awaiting_connection);
         }
@@ -353,6 +363,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.fail(key, Cause::Endpoint(state.clone()));
         }
 
+        if let EndpointState::Error(error) = &state {
+            self.back_off_if_full(index, error);
+        }
         self.fail_pending_if_permanent(now, &state);
         if was_up {
             self.endpoints.presume_member(index);

@@ -43,6 +43,7 @@ mod read_and_stream_traits;
 mod responses;
 mod send;
 mod session;
+mod silence;
 mod streams;
 mod unavailable_nodes;
 
@@ -120,6 +121,8 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     discovery_backoff: Backoff,
     /// The earliest time for the next discovery round, which asks all endpoints who leads.
     next_discovery_at: Time,
+    /// The earliest time for a discovery round after a full node has turned this client away.
+    turned_away_until: Time,
     busy_backoff: Backoff,
     /// The earliest time to send a request to the leader.
     leader_backoff_until: Time,
@@ -229,6 +232,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             denied_probes: 0,
             discovery_backoff: Backoff::new(config.seek_wait.0, config.seek_wait.1),
             next_discovery_at: Time::ZERO,
+            turned_away_until: Time::ZERO,
             busy_backoff: Backoff::new(config.busy_wait.0, config.busy_wait.1),
             leader_backoff_until: Time::ZERO,
             stale_backoff: Backoff::new(config.busy_wait.0, config.busy_wait.1),
@@ -503,6 +507,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Advances the machine's clock, and handles all timeouts that are due.
     pub fn tick(&mut self, now: Time) {
+        self.now = now;
+        self.check_silent_connections(now);
         self.run_timers_and_send(now);
         // A request that was just sent can make a silent leader suspect again. Start the discovery
         // round now, so that the caller needs no second tick at the same time.
@@ -523,7 +529,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let mut consider = |time: Time| next = Some(next.map_or(time, |next| next.min(time)));
 
         if self.needs_leader_discovery(now) {
-            consider(self.next_discovery_at);
+            consider(self.discovery_due_at());
         } else if let Some(at) = self.leader_suspect_at() {
             consider(at);
         }
@@ -544,6 +550,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.streams.next_deadline(now),
             self.next_stream_check(),
             self.next_reconnect_at(),
+            self.next_silence_check(now),
             self.next_choice_deadline(now),
         ];
         other_deadlines

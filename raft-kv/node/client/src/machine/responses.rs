@@ -27,6 +27,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     ) {
         self.now = now;
         let index = self.endpoints.by_connection(connection);
+        if let Some(index) = index {
+            self.record_response_time(now, index, request_id);
+        }
         let mut endpoint = index.and_then(|index| self.endpoints.get_mut(index));
         if let Some(endpoint) = &mut endpoint {
             endpoint.reconnects = 0;

@@ -275,11 +275,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.in_flight_bytes += attempt.bytes;
         }
 
-        // A pending probe must not keep a connection open.
-        if attempt.purpose != AttemptPurpose::Probe
-            && let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
-        {
-            endpoint.in_flight += 1;
+        if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
+            endpoint.awaited_since.get_or_insert(now);
+            // A pending probe must not keep a connection open.
+            if attempt.purpose != AttemptPurpose::Probe {
+                endpoint.in_flight += 1;
+            }
         }
 
         self.outputs.push_back(Output::Send {

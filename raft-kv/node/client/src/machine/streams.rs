@@ -548,7 +548,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Moves streams away from an endpoint. `must_move` selects them by request id, and by the time
     /// of their last reply.
-    fn move_streams(
+    pub(super) fn move_streams(
         &mut self,
         now: Time,
         index: EndpointIndex,

@@ -1,11 +1,17 @@
 //! Nodes that respond, but reject all requests, for example because they were removed. The client
 //! avoids such a node for a while, and reports its reason if no other node serves.
 
-use raft_node_protocol::{NodeStatus, Protocol, Request, RequestError};
+use std::time::Duration;
 
+use raft_node_protocol::{NodeStatus, ProblemKind, Protocol, Request, RequestError};
+
+use super::backoff::with_jitter;
 use super::cluster_choice::Choice;
 use super::endpoint::{EndpointIndex, UNAVAILABILITY_MEMORY};
 use super::{Attempt, AttemptPurpose, Extension, Machine, Time};
+
+/// The longest pause after a full node has turned the client away.
+const FULL_NODE_WAIT: Duration = Duration::from_secs(4);
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Remembers an error with which a node says that it cannot serve requests now.
@@ -18,6 +24,31 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             && let Some(endpoint) = self.endpoints.get_mut(index)
         {
             endpoint.unavailability = Some((self.now, error.clone()));
+        }
+        self.back_off_if_full(index, error);
+    }
+
+    /// Waits for seconds if a node is full, so that a crowd leaves it to the clients that it serves.
+    pub(super) fn back_off_if_full(
+        &mut self,
+        index: EndpointIndex,
+        error: &RequestError<P::Error>,
+    ) {
+        let RequestError::NotNow(problem) = error else {
+            return;
+        };
+        if !matches!(
+            problem.kind,
+            ProblemKind::TooManyConnections | ProblemKind::TooManyUserConnections
+        ) {
+            return;
+        }
+
+        if let Some(endpoint) = self.endpoints.get_mut(index) {
+            endpoint.reconnects = u8::MAX;
+        }
+        if self.leader.is_none_or(|leader| leader.endpoint == index) {
+            self.turned_away_until = self.now + with_jitter(FULL_NODE_WAIT, &mut self.rng);
         }
     }
 

@@ -320,6 +320,21 @@ pub(super) const METRICS: &[Metric] = &[
         },
     ),
     gauge(
+        &["raft_kv_client_slots_used"],
+        "Client connections of all protocols that count against the limit",
+        |inputs| single_sample(inputs.node.client_slot_usage.0 as u64),
+    ),
+    gauge(
+        &["raft_kv_client_slots_limit"],
+        "The limit on client connections, which follows from the limits on open files and memory",
+        |inputs| single_sample(inputs.node.client_slots_max as u64),
+    ),
+    gauge(
+        &["raft_kv_clients_waiting"],
+        "Client connections without a slot, because the node is full or their user has its share",
+        |inputs| single_sample(inputs.node.client_slot_usage.1 as u64),
+    ),
+    gauge(
         &["raft_kv_plain_connections"],
         "Inbound connections without TLS",
         |inputs| single_sample(inputs.node.plaintext_connections),

@@ -190,6 +190,8 @@ mod tests {
                 log: Counters::default(),
                 peers: (2..2 + peers).map(peer).collect(),
                 connections: [("client", 1), ("peer", 2), ("bulk", 3)],
+                client_slots_max: 60_000,
+                client_slot_usage: (60_000, 1000),
                 plaintext_connections: 6,
                 certificate_expiry: Some(1 << 50),
                 renewal_deadline: Some(1 << 50),

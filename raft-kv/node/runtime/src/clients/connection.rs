@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::budget::UNAUTHENTICATED_USER;
+use raft_node_protocol::connection_limit::Place;
 use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
 use raft_node_replica::ReadRequest;
 use tokio::sync::watch;
@@ -126,6 +127,8 @@ pub(super) struct Connection<S: Service> {
     caller: Option<Caller>,
     clients: Arc<Clients<S>>,
     quota: ConnectionQuota,
+    /// The connection's place within the node's limit. Members and in-process clients need none.
+    place: Option<Place>,
     inbox: RequestQueue<S>,
     streams: Arc<S::Streams>,
     _announcements: Subscription<S>,
@@ -154,6 +157,7 @@ impl<S: Service> Connection<S> {
 
         Some(Self {
             quota,
+            place: None,
             streams: Arc::default(),
             _announcements: Subscription::new(&clients, outgoing.clone(), caller.clone()),
             caller,
@@ -161,6 +165,10 @@ impl<S: Service> Connection<S> {
             inbox,
             outgoing,
         })
+    }
+
+    pub(super) fn with_place(self, place: Option<Place>) -> Self {
+        Self { place, ..self }
     }
 
     /// Processes requests until the connection ends.
@@ -220,8 +228,7 @@ impl<S: Service> Connection<S> {
         {
             let rules = self.rules();
             let kind = request.as_ref().ok().map(Protocol::request_kind);
-            let admission = self.admission(&rules);
-            let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
+            let mut admitted = self.admit(&rules, command, request);
             let bytes = bytes + admitted.as_ref().map_or(0, Admitted::extra_memory_bytes);
 
             let permit = match self.quota.try_take(bytes) {
@@ -322,6 +329,27 @@ impl<S: Service> Connection<S> {
         self.clients
             .rules()
             .expect("a connection opens after the first round")
+    }
+
+    /// Checks a request, and then whether its connection must wait for a slot.
+    fn admit(
+        &self,
+        rules: &S::Rules,
+        command: Bytes,
+        request: Result<Request<ProtocolOf<S>>, ErrorOf<S>>,
+    ) -> Result<Admitted<S::Rules>, ErrorOf<S>> {
+        let admission = self.admission(rules)?;
+        let request = request?;
+        let Some(place) = self.place.as_ref().filter(|place| place.needs_check()) else {
+            return admission.admit(command, request);
+        };
+
+        let priority = Protocol::priority(&request);
+        let admitted = admission.admit(command, request)?;
+        match place.check(priority) {
+            Ok(()) => Ok(admitted),
+            Err(problem) => Err(RequestError::NotNow(problem.into())),
+        }
     }
 
     fn admission<'a>(&'a self, rules: &'a S::Rules) -> Result<Admission<'a, S::Rules>, ErrorOf<S>> {

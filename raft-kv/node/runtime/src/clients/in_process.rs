@@ -7,12 +7,13 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use bytes::Bytes;
 use raft_core::NodeId;
-use raft_net_tcp::Transport;
+use raft_net_tcp::{Link, Transport};
 use raft_node_client::{
     Client, ConnectError, LocalNode, Options, ResponseCallback, SocketReservation,
 };
 use raft_node_protocol::access::{Caller, NODE, Token};
 use raft_node_protocol::budget::Budgets;
+use raft_node_protocol::connection_limit::ConnectionLimit;
 use raft_node_protocol::{Availability, Protocol, Request, wire};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -25,6 +26,7 @@ use super::quota::USER_REQUESTS_MAX;
 use super::responder::{HeldResources, OutgoingResponse};
 use crate::config::{NodeConfig, dialable_address};
 use crate::monitoring::status::ClusterView;
+use crate::peers::forwarding_routes::Route;
 use crate::port::security::NodeSecurity;
 use crate::service::{ProtocolOf, Service};
 
@@ -47,6 +49,7 @@ pub struct LocalClients<S: Service> {
     pub security: Arc<NodeSecurity>,
     /// The node's memory budgets. A front end adds its own budgets here.
     pub budgets: Arc<Budgets>,
+    pub(crate) connection_limit: Arc<ConnectionLimit>,
     /// The newest view of the cluster.
     pub view: watch::Receiver<ClusterView>,
     pub availability: watch::Receiver<Availability>,
@@ -62,6 +65,7 @@ impl<S: Service> Clone for LocalClients<S> {
             transport: self.transport.clone(),
             security: self.security.clone(),
             budgets: self.budgets.clone(),
+            connection_limit: self.connection_limit.clone(),
             view: self.view.clone(),
             availability: self.availability.clone(),
         }
@@ -89,6 +93,7 @@ impl<S: Service> LocalClients<S> {
             transport,
             security: security.clone(),
             budgets: clients.budgets.clone(),
+            connection_limit: clients.connection_limit.clone(),
             view,
             availability: clients.availability.subscribe(),
         }
@@ -154,6 +159,12 @@ struct LocalEndpoint<S: Service> {
     caller: Caller,
 }
 
+impl<S: Service> LocalEndpoint<S> {
+    fn is_node_itself(&self) -> bool {
+        self.caller.is_node || self.caller.user.is_empty()
+    }
+}
+
 #[async_trait]
 impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
     fn cluster_id_at(&self, address: &str) -> Option<[u8; 16]> {
@@ -164,13 +175,38 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
         Some(clients.observed().header.cluster)
     }
 
+    fn id(&self) -> u64 {
+        self.local.node
+    }
+
+    async fn open_channel(
+        &self,
+        address: &str,
+        hello: Bytes,
+    ) -> Option<Result<Link, raft_net_tcp::ConnectError>> {
+        if self.is_node_itself() {
+            return None;
+        }
+
+        let clients = self.local.clients.upgrade()?;
+        let dialer = clients.dialer.get()?.clone();
+        let carriers = clients.carriers.clone();
+        // A stopping node waits for all holders of `clients`.
+        drop(clients);
+
+        let Route::Peer(route) = dialer.routes.find(address)? else {
+            return None;
+        };
+        carriers.open_channel(&dialer, &route, true, hello).await
+    }
+
     fn try_reserve_socket(&self) -> Option<SocketReservation> {
         // The node's own clients are few, and its health checks must work at the limit too.
-        if self.caller.is_node || self.caller.user.is_empty() {
+        if self.is_node_itself() {
             return Some(Box::new(()));
         }
-        let clients = self.local.clients.upgrade()?;
-        Some(Box::new(clients.quota.sockets.try_take_slot()?))
+        let limit = &self.local.connection_limit;
+        Some(Box::new(limit.reserve(self.caller.user.clone())?))
     }
 
     async fn serve(

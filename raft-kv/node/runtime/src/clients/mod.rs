@@ -6,11 +6,13 @@
 //!
 //! Clients connect over the network (`socket`), or from the node's process (`in_process`): the HTTP
 //! server, and the application that embeds the node. Both kinds use the same `connection`. A client
-//! that cannot reach a member asks this node to forward its connection (`forwarding`).
+//! that cannot reach a member asks this node to forward its connection (`forwarding`). All
+//! clients for whom this node acts share one connection to each member (`carriers`).
 
 mod admin;
 pub(crate) mod admission;
 pub(crate) mod backup;
+mod carriers;
 mod connection;
 pub(crate) mod forwarding;
 pub(crate) mod in_process;
@@ -32,6 +34,7 @@ use std::time::Duration;
 
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::budget::Budgets;
+use raft_node_protocol::connection_limit::ConnectionLimit;
 use raft_node_protocol::{Availability, Header, Protocol};
 use raft_node_replica::{Backend, Freshness};
 use tokio::sync::{mpsc, watch};
@@ -48,6 +51,7 @@ use crate::service::{
 use crate::threads::disk_use::DiskUse;
 use admission::ObservedState;
 use backup::Backups;
+use carriers::Carriers;
 use member_announcements::Announcements;
 use metrics::ClientTraffic;
 use node_loop_requests::{LoopRequest, RequestQueue};
@@ -81,6 +85,8 @@ pub(crate) struct Clients<S: Service> {
     pub(crate) scheduler: Scheduler,
     pub(crate) budgets: Arc<Budgets>,
     quota: Arc<NodeQuota>,
+    pub(crate) connection_limit: Arc<ConnectionLimit>,
+    carriers: Arc<Carriers>,
     disk_use: DiskUse,
     /// Connects to other nodes. Set at the start, before the first request.
     pub(crate) dialer: OnceLock<Dialer>,
@@ -116,7 +122,7 @@ impl<S: Service> Clients<S> {
     pub(crate) fn new(
         config: &NodeConfig,
         backend: &BackendOf<S>,
-        connections_max: usize,
+        connection_limit: Arc<ConnectionLimit>,
     ) -> (Self, ConnectionCloser) {
         // Count as caught up from the start if no permissions apply: there is no TLS, and
         // authentication was disabled at the last stop.
@@ -128,7 +134,9 @@ impl<S: Service> Clients<S> {
         let budgets = Arc::new(Budgets::default());
         let clients = Self {
             scheduler: Scheduler::default(),
-            quota: Arc::new(NodeQuota::new(&budgets, connections_max)),
+            quota: Arc::new(NodeQuota::new(&budgets)),
+            connection_limit,
+            carriers: Arc::new(Carriers::in_current_runtime()),
             budgets,
             disk_use: DiskUse::new(config.data_dir.clone()),
             dialer: OnceLock::new(),
@@ -260,6 +268,7 @@ impl<S: Service> Clients<S> {
             has_caught_up: self.has_caught_up.load(Ordering::Relaxed),
         };
         let previous = std::mem::replace(&mut *self.observed(), observed);
+        self.connection_limit.set_lease_count(polled.lease_count);
         self.publish_rules(polled.rules, polled.access);
 
         let knew_leader = previous.hears_leader && previous.header.term == observed.header.term;

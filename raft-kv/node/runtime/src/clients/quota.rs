@@ -14,7 +14,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use raft_node_protocol::access::has_limited_share;
 use raft_node_protocol::budget::{self, Account, Budget, Budgets};
-use raft_node_protocol::connection_limit::ConnectionLimit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The size of the memory budget `requests`, which covers all requests in progress.
@@ -37,10 +36,6 @@ const SMALL_REPLY_BYTES: usize = REQUEST_OVERHEAD_BYTES / 2;
 pub(super) struct NodeQuota {
     requests: Arc<Budget>,
     replies: Arc<Budget>,
-    /// The limit on sockets: those of clients, and those that this node opens to members on behalf
-    /// of clients. The listener counts only the first kind, so the others could use up the file
-    /// descriptors that the log needs.
-    pub(super) sockets: ConnectionLimit,
     /// The users with open connections.
     users: Mutex<BTreeMap<Bytes, UserQuota>>,
 }
@@ -53,20 +48,13 @@ struct UserQuota {
 }
 
 impl NodeQuota {
-    /// Creates the node's quotas. `connections_max` is the limit on the connections of all clients.
-    pub(super) fn new(budgets: &Budgets, connections_max: usize) -> Self {
+    /// Creates the node's quotas.
+    pub(super) fn new(budgets: &Budgets) -> Self {
         Self {
             requests: budgets.add("requests", REQUEST_BUDGET_BYTES),
             replies: budgets.add("replies", REPLY_BUDGET_BYTES),
-            sockets: ConnectionLimit::new("native", connections_max),
             users: Mutex::default(),
         }
-    }
-
-    /// Whether a user may keep one more socket, whose slot is taken.
-    pub(super) fn admits_user(&self, user: &[u8]) -> bool {
-        let held = self.users().get(user).map_or(0, |own| own.connections);
-        self.sockets.admits_user(user, held)
     }
 
     /// Locks the table of users. The lock is never poisoned, because no holder panics.
@@ -222,43 +210,22 @@ impl Permit {
 mod tests {
     use super::*;
 
-    fn quota(connections_max: usize) -> Arc<NodeQuota> {
-        Arc::new(NodeQuota::new(&Budgets::default(), connections_max))
+    fn quota() -> Arc<NodeQuota> {
+        Arc::new(NodeQuota::new(&Budgets::default()))
     }
 
     fn connect(node_quota: &Arc<NodeQuota>, user: &'static str) -> ConnectionQuota {
         ConnectionQuota::open(node_quota.clone(), user.into(), SOCKET_REQUESTS_MAX)
     }
 
-    fn try_connect(
-        node_quota: &Arc<NodeQuota>,
-        user: &'static str,
-    ) -> Option<(OwnedSemaphorePermit, ConnectionQuota)> {
-        let slot = node_quota.sockets.try_take_slot()?;
-        let is_admitted = node_quota.admits_user(user.as_bytes());
-        is_admitted.then(|| (slot, connect(node_quota, user)))
-    }
-
     fn take_all(connection: &ConnectionQuota, bytes: usize) -> Vec<Permit> {
         std::iter::from_fn(|| connection.try_take(bytes)).collect()
-    }
-
-    #[test]
-    fn one_user_cannot_take_all_connections() {
-        let node_quota = quota(10);
-
-        let eve: Vec<_> = std::iter::from_fn(|| try_connect(&node_quota, "eve")).collect();
-
-        assert_eq!(eve.len(), 5);
-        assert!(try_connect(&node_quota, "web").is_some());
-        drop(eve);
-        assert!(node_quota.users().is_empty());
     }
 
     /// Without this limit, one user could keep the thread of all connections busy for seconds.
     #[test]
     fn a_user_has_a_limited_number_of_requests_in_progress() {
-        let node_quota = quota(100);
+        let node_quota = quota();
         let eve: Vec<_> = (0..5).map(|_| connect(&node_quota, "eve")).collect();
 
         let mut permits: Vec<_> = eve.iter().map(|eve| take_all(eve, 0)).collect();
@@ -279,7 +246,7 @@ mod tests {
     /// users.
     #[test]
     fn unread_replies_block_only_large_replies_of_the_same_user() {
-        let node_quota = quota(10);
+        let node_quota = quota();
         let (eve, web) = (connect(&node_quota, "eve"), connect(&node_quota, "web"));
         let mut unread = take_all(&eve, 0);
 
@@ -296,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn connection_at_memory_limit_waits_until_a_permit_is_released() {
-        let node_quota = quota(10);
+        let node_quota = quota();
         let quota = Arc::new(connect(&node_quota, ""));
         let mut in_progress = take_all(&quota, 2 << 20);
         assert_eq!(in_progress.len(), 31);

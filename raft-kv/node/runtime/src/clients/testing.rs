@@ -25,7 +25,7 @@ impl<P: Protocol> TestConnection<P> {
     }
 
     pub fn for_user(user: Bytes) -> Self {
-        let node_quota = Arc::new(NodeQuota::new(&Budgets::default(), 1));
+        let node_quota = Arc::new(NodeQuota::new(&Budgets::default()));
         let quota = ConnectionQuota::open(node_quota, user, SOCKET_REQUESTS_MAX);
         let (response_sender, responses) = mpsc::unbounded_channel();
         Self {

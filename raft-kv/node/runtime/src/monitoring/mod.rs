@@ -112,6 +112,10 @@ pub struct NodeMetrics {
     pub cpu_wait_percent: u8,
     /// Open connections, by role.
     pub connections: [(&'static str, u64); 3],
+    /// The limit on the connections of clients.
+    pub client_slots_max: usize,
+    /// The number of client connections that have a slot, and of those that wait for one.
+    pub client_slot_usage: (usize, usize),
     /// Open connections without TLS.
     pub plaintext_connections: u64,
     /// When the node's certificate expires, as Unix time in seconds. None without TLS.

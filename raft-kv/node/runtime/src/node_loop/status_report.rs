@@ -130,6 +130,7 @@ impl<S: Service> NodeLoop<S> {
             .chain(self.corrupt_files.problems())
             .chain(self.node.replica.state_problems())
             .chain(self.disk_watchdog.problem())
+            .chain(self.node.clients.connection_limit.problem())
             .chain(self.task_failures.problems());
 
         StatusInputs {
@@ -295,6 +296,8 @@ impl<S: Service> NodeLoop<S> {
                 .collect(),
             cpu_wait_percent: self.node.cpu_monitor.cpu_wait().time_percent,
             connections: self.node.port.connections.open_connections_by_role(),
+            client_slots_max: self.node.clients.connection_limit.slots_max(),
+            client_slot_usage: self.node.clients.connection_limit.usage(),
             plaintext_connections: self.node.port.connections.plaintext(),
             certificate_expiry: self.node.port.security.certificate_expiry(),
             renewal_deadline: self.node.port.security.renewal_deadline(),

@@ -25,8 +25,17 @@ pub(super) enum Destination {
 pub(crate) enum Route {
     /// The member is this node.
     ThisNode,
-    /// Raft is connected to the member at `address`, which needs no DNS lookup.
-    Peer { node: NodeId, address: String },
+    Peer(PeerRoute),
+}
+
+/// The connection that Raft has to another member.
+#[derive(Clone)]
+pub(crate) struct PeerRoute {
+    pub(crate) node: NodeId,
+    /// The address of the member, which needs no DNS lookup.
+    pub(crate) address: String,
+    /// The newest protocol version that both nodes speak.
+    pub(crate) version: u16,
 }
 
 /// A wrapper around the node's transport that dials each member by its route.
@@ -70,13 +79,17 @@ impl Routes {
         } else {
             connected.address.clone()
         };
-        Some(Route::Peer { node, address })
+        Some(Route::Peer(PeerRoute {
+            node,
+            address,
+            version: connected.version,
+        }))
     }
 
     /// The address to dial instead of `address`, if there is a better one.
     fn replacement_address(&self, address: &str) -> Option<String> {
-        if let Some(Route::Peer { address, .. }) = self.find(address) {
-            return Some(address);
+        if let Some(Route::Peer(route)) = self.find(address) {
+            return Some(route.address);
         }
         match self.members().get(address)? {
             Destination::Peer(node, _) => self.dial_override_of(*node).map(str::to_owned),

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raft_net_tcp::advanced::Secured;
+use raft_node_protocol::connection_limit::ConnectionLimit;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -27,8 +28,8 @@ pub struct HttpPort<S: Service> {
     pub config: NodeConfig,
     /// The address on which the node listens.
     pub local_addr: SocketAddr,
-    /// The limit on the number of client connections that use the native protocol.
-    pub client_connections_max: usize,
+    /// The limit on the connections of clients, which all protocols share.
+    pub connection_limit: Arc<ConnectionLimit>,
     pub handshake: Arc<HandshakePolicy>,
     pub forwarding: ForwardingCheck,
     pub security: Arc<NodeSecurity>,

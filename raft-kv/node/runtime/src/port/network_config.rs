@@ -1,7 +1,9 @@
 //! Derives the network's timeouts and connection limits from the node's configuration.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use raft_node_protocol::connection_limit::ConnectionLimit;
 use raft_node_protocol::wire::CLIENT_FRAME_BYTES_MAX;
 
 use crate::config::NodeConfig;
@@ -11,26 +13,47 @@ use crate::platform;
 /// if its log cannot open a file.
 const RESERVED_FILE_DESCRIPTORS: u64 = 200;
 
-/// Returns the network settings for a node whose backend keeps at most `open_files` files open.
+/// About how much memory a connection of a client takes, with its buffers for TLS.
+const CONNECTION_BYTES: u64 = 64 << 10;
+/// The limit on each kind of connection that has no slot.
+const OTHER_SOCKETS_MAX: usize = 1024;
+/// The number of those kinds: handshakes, HTTP connections before their first request, those that
+/// are unauthenticated, waiting clients, operators, and members and pages together.
+const OTHER_SOCKET_KINDS: usize = 6;
+
+/// Returns the network settings and the limit on clients, for a node whose backend keeps at most
+/// `open_files` files open.
 pub(crate) fn network_config_for_node(
     config: &NodeConfig,
     open_files: u64,
-) -> raft_net_tcp::NetworkConfig {
+) -> (raft_net_tcp::NetworkConfig, Arc<ConnectionLimit>) {
     let mut net = network_config_for_timeouts(config.election_timeout, config.heartbeat);
+    raft_node_client::set_client_pings(&mut net);
+
     let open_files_max = platform::open_files_max().unwrap_or(1 << 20);
     let open_files = open_files.min(open_files_max / 4);
-    limit_sockets(&mut net, open_files_max - open_files);
-    net
+    let memory_bytes = platform::memory_bytes().unwrap_or(u64::MAX);
+    let limit = limit_sockets(&mut net, open_files_max - open_files, memory_bytes);
+    (net, limit)
 }
 
-/// Fits the connection limits to the limit on open files. Native clients, HTTP clients (which have
-/// the same limit) and pending handshakes together leave capacity for peers.
-fn limit_sockets(net: &mut raft_net_tcp::NetworkConfig, open_files_max: u64) {
-    let sockets = open_files_max.saturating_sub(RESERVED_FILE_DESCRIPTORS);
-    let sockets = usize::try_from(sockets).unwrap_or(usize::MAX).max(64);
-    net.sockets_max = net.sockets_max.min(sockets);
-    net.client.connections_max = net.client.connections_max.min(sockets * 3 / 8);
-    net.pending_handshakes_max = net.pending_handshakes_max.min(sockets / 8);
+/// Divides the open files between the slots of clients, and all other connections.
+fn limit_sockets(
+    net: &mut raft_net_tcp::NetworkConfig,
+    open_files_max: u64,
+    memory_bytes: u64,
+) -> Arc<ConnectionLimit> {
+    let to_usize = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
+    let sockets = to_usize(open_files_max.saturating_sub(RESERVED_FILE_DESCRIPTORS)).max(64);
+    let others = OTHER_SOCKETS_MAX.min(sockets / 12);
+
+    net.sockets_max = sockets;
+    net.pending_handshakes_max = others;
+    // The listener refuses no client, because only its requests tell whether it must get in.
+    net.client.connections_max = sockets;
+
+    let slots = sockets - OTHER_SOCKET_KINDS * others;
+    ConnectionLimit::new(slots.min(to_usize(memory_bytes / CONNECTION_BYTES)), others)
 }
 
 /// Returns network settings that fit the Raft timeouts. A silent connection is closed after two
@@ -70,13 +93,22 @@ mod tests {
     fn connection_limits_leave_file_descriptors_for_log_and_peers() {
         for open_files_max in [1024, 20_000, 1 << 20] {
             let mut net = raft_net_tcp::NetworkConfig::default();
-            limit_sockets(&mut net, open_files_max);
+            let limit = limit_sockets(&mut net, open_files_max, u64::MAX);
             net.validate().unwrap();
             assert!(net.sockets_max as u64 + RESERVED_FILE_DESCRIPTORS <= open_files_max);
-            let clients = net.client.connections_max + net.pending_handshakes_max;
-            assert!(clients <= net.sockets_max / 2);
-            let etcd_clients = net.client.connections_max;
-            assert!(clients + etcd_clients < net.sockets_max);
+            let clients = limit.slots_max() + 4 * limit.waiting_max() + net.pending_handshakes_max;
+            assert!(clients + 64 < net.sockets_max);
         }
+    }
+
+    #[test]
+    fn only_open_files_and_memory_limit_the_clients() {
+        let slots = |open_files_max, memory_bytes| {
+            let mut net = raft_net_tcp::NetworkConfig::default();
+            limit_sockets(&mut net, open_files_max, memory_bytes).slots_max()
+        };
+
+        assert_eq!(slots(65_536, 16 << 30), 59_192);
+        assert_eq!(slots(1 << 20, 1 << 30), 16_384);
     }
 }

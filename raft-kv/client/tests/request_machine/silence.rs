@@ -1,0 +1,87 @@
+//! When a client gives up a connection on which nothing arrives.
+
+use super::*;
+
+/// Returns a client that is connected to three members. The first one leads.
+fn connected_to_all() -> (Script, [ConnectionId; 3]) {
+    let addresses = ["a:1", "b:1", "c:1"];
+    let (mut script, leader) = Script::with_leader_and_session(&addresses);
+    script.announce_addresses(leader, CLUSTER, 1, &addresses.map(str::to_owned));
+    script.advance(1000);
+
+    let followers = ["b:1", "c:1"].map(|address| script.accept_connection(address));
+    answer_as_followers(&mut script, &followers);
+    (script, [leader, followers[0], followers[1]])
+}
+
+fn answer_as_followers(script: &mut Script, followers: &[ConnectionId]) {
+    for &follower in followers {
+        if script.sent.iter().any(|(to, ..)| *to == follower) {
+            script.respond_to_status(follower, NodeRole::Follower, 1, Some("a:1"));
+        }
+    }
+}
+
+#[test]
+fn an_idle_client_keeps_silent_connections() {
+    let (mut script, _) = connected_to_all();
+
+    script.advance(30_000);
+
+    assert_eq!(script.disconnects, []);
+}
+
+#[test]
+fn a_stall_of_all_nodes_closes_no_connection() {
+    let (mut script, [leader, followers @ ..]) = connected_to_all();
+    let key = script.put(20_000);
+    let (id, _) = script.take_write(leader);
+
+    script.advance(4500);
+    answer_as_followers(&mut script, &followers);
+    script.advance(1000);
+    script.respond(leader, id, put_reply(2));
+
+    assert_eq!(script.disconnects, []);
+    assert!(matches!(
+        script.outcome(key),
+        RequestOutcome::Replied { .. }
+    ));
+}
+
+#[test]
+fn a_silent_leader_is_dialed_again_while_its_followers_respond() {
+    let (mut script, [leader, followers @ ..]) = connected_to_all();
+    script.put(20_000);
+
+    for _ in 0..35 {
+        script.advance(100);
+        answer_as_followers(&mut script, &followers);
+    }
+
+    assert_eq!(script.disconnects, [leader]);
+}
+
+#[test]
+fn connections_that_a_firewall_has_forgotten_are_replaced_within_a_ttl() {
+    let (mut script, [leader, ..]) = connected_to_all();
+    script.put(20_000);
+
+    script.advance(6000);
+
+    assert!(script.disconnects.contains(&leader));
+}
+
+#[test]
+fn pings_keep_the_connection_to_a_busy_leader_open() {
+    let (mut script, [leader, followers @ ..]) = connected_to_all();
+    script.put(20_000);
+
+    for _ in 0..10 {
+        script.advance(1000);
+        script.machine.received_bytes(script.now, leader);
+        answer_as_followers(&mut script, &followers);
+    }
+
+    assert_eq!(script.disconnects, []);
+}

@@ -1,0 +1,114 @@
+//! Notices connections that have died, for example because a firewall has forgotten them.
+//!
+//! Idle connections have few pings, so silence counts only after a request. A node that is alive
+//! then sends at least a ping each second. If all nodes are silent, they have probably stalled
+//! together, and thousands of new handshakes would only make that worse. So the client waits longer.
+
+use std::time::Duration;
+
+use raft_node_protocol::Protocol;
+
+use super::endpoint::{Endpoint, EndpointIndex};
+use super::{ConnectionId, Extension, Machine, Time};
+use crate::failure::EndpointState;
+
+/// The silence after which a client turns away from a node, if that may help.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The silence after which it reconnects in any case. A lock with the default TTL survives that.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// A sign of life after this much silence is the end of a stall.
+const STALL_MIN: Duration = Duration::from_secs(2);
+
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
+    /// Reports when a connection last received bytes, which need not be a response. Call this before
+    /// each [`tick`](Self::tick).
+    pub fn received_bytes(&mut self, at: Time, connection: ConnectionId) {
+        if let Some(index) = self.endpoints.by_connection(connection) {
+            self.record_sign_of_life(at, index);
+        }
+    }
+
+    pub(super) fn record_response_time(
+        &mut self,
+        now: Time,
+        index: EndpointIndex,
+        request_id: u64,
+    ) {
+        self.record_sign_of_life(now, index);
+        if let Some(endpoint) = self.endpoints.get_mut(index)
+            && endpoint.probe_id == Some(request_id)
+        {
+            endpoint.awaited_since = None;
+        }
+    }
+
+    fn record_sign_of_life(&mut self, at: Time, index: EndpointIndex) {
+        let Some(endpoint) = self.endpoints.get_mut(index) else {
+            return;
+        };
+        endpoint.heard_at = endpoint.heard_at.max(at);
+        let Some(since) = endpoint.awaited_since.filter(|since| *since <= at) else {
+            return;
+        };
+        // No further status request follows an open one, so keep waiting for that.
+        endpoint.awaited_since = endpoint.probe_id.map(|_| at);
+
+        // The other nodes may have stalled too, and get as much time to recover.
+        if at >= since + STALL_MIN {
+            for other in self.endpoints.iter_mut() {
+                other.awaited_since = other.awaited_since.map(|since| since.max(at));
+            }
+        }
+    }
+
+    /// Closes the silent connections that keep requests waiting, and moves their streams.
+    pub(super) fn check_silent_connections(&mut self, now: Time) {
+        for index in 0..self.endpoints.slot_count() {
+            let Some(endpoint) = self.endpoints.get(index) else {
+                continue;
+            };
+            let (Some(connection), Some(since)) = (endpoint.connection(), endpoint.awaited_since)
+            else {
+                continue;
+            };
+            if now < since + SILENCE_TIMEOUT {
+                continue;
+            }
+
+            if now >= since + SILENCE_MAX || self.may_reconnecting_help(index, endpoint, since) {
+                let reason = format!("nothing was received for {} s", (now - since).as_secs());
+                self.disconnect(now, index, connection, EndpointState::Lost(reason));
+            } else if endpoint.stream_count > 0 && !self.is_only_connection(connection) {
+                self.move_streams(now, index, |_, _, _| true);
+            }
+        }
+    }
+
+    fn may_reconnecting_help(
+        &self,
+        index: EndpointIndex,
+        endpoint: &Endpoint<P::Error>,
+        since: Time,
+    ) -> bool {
+        // A load balancer may choose another node.
+        if !endpoint.is_member {
+            return true;
+        }
+
+        let is_needed = match self.leader {
+            Some(leader) => leader.endpoint == index,
+            None => self.needs_leader_discovery(self.now),
+        };
+        let is_alive = |other: &Endpoint<_>| other.heard_at >= since + STALL_MIN;
+        is_needed && self.endpoints.iter().any(is_alive)
+    }
+
+    pub(super) fn next_silence_check(&self, now: Time) -> Option<Time> {
+        let silent_since = self.endpoints.iter().filter_map(|e| e.awaited_since);
+        let check_at = |since: Time| match since + SILENCE_TIMEOUT {
+            first if first > now => first,
+            _ => since + SILENCE_MAX,
+        };
+        silent_since.map(check_at).min()
+    }
+}
