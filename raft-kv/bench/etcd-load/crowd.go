@@ -25,11 +25,12 @@ const (
 // crowd lets each client hold a lock of its own. It then obeys the lines of its input, and answers
 // each with the number of lost locks. After the line "read", each client first reads once.
 func crowd(nodes []string) {
-	config := clientv3.Config{Endpoints: nodes, TLS: tlsConfig(*tlsDir), Logger: zap.NewNop()}
 	all := make([]*clientv3.Client, *clients)
 	var lost atomic.Int64
 
 	inParallel(len(all), crowdConnectsMax, func(number int) {
+		certificate := tlsConfig(fmt.Sprint(*tlsDir, number))
+		config := clientv3.Config{Endpoints: nodes, TLS: certificate, Logger: zap.NewNop()}
 		all[number] = must(clientv3.New(config))
 		session := must(concurrency.NewSession(all[number], concurrency.WithTTL(crowdTTLSeconds)))
 		check(concurrency.NewMutex(session, fmt.Sprint("lock", number)).Lock(context.Background()))

@@ -33,7 +33,7 @@ var (
 	valueSize = flag.Int("value-size", 256, "bytes of a value")
 	rangeKeys = flag.Int("range-keys", 500, "number of keys in a range")
 	hold      = flag.Duration("hold", 0, "time for which a contender holds the lock")
-	tlsDir    = flag.String("tls-dir", "", "for crowd, the directory with ca.crt, tls.crt and tls.key")
+	tlsDir    = flag.String("tls-dir", "", "for crowd, each client's directory of certificates, without its number at the end")
 	warmUp    = flag.Duration("warm-up", time.Second, "time of load before the measurement")
 	duration  = flag.Duration("duration", 0, "time of the measurement; with 0, print \"measuring\" and go on until standard input ends")
 )

@@ -1,17 +1,18 @@
-//! Measures a change of leader beside many clients with TLS, each of which holds a lock.
+//! Measures what a fleet of lock holders costs the nodes, and whether faults take its locks.
 //!
-//! raft-kv has its Rust client, and etcd its Go client. After the fault, each client reads once.
+//! Each client has a certificate of its own. After each fault, it reads once.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use raft_kv_client::{Client, Lock};
+use raft_kv_client::{Client, Lock, Options};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use xtask_process::Process;
+use xtask_process::{Process, usage};
 
 use crate::cluster::{Cluster, Side};
 use crate::programs::Tool;
@@ -23,6 +24,24 @@ const CONNECTS_MAX: usize = 24;
 /// The wait before and after the fault. It is longer than the locks' time to live of 10 s.
 const SETTLE_TIME: Duration = Duration::from_secs(12);
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// How long all nodes freeze.
+const STALL_TIME: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Copy)]
+enum Fault {
+    LeaderMove,
+    Stall,
+    RollingRestart,
+    Kill,
+}
+
+/// The faults in their order. The killed leader does not return.
+const FAULTS: [(&str, Fault); 4] = [
+    ("leader move", Fault::LeaderMove),
+    ("all nodes stall for 4 s", Fault::Stall),
+    ("rolling restart", Fault::RollingRestart),
+    ("SIGKILL of the leader", Fault::Kill),
+];
 
 /// Measures one turn.
 pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
@@ -30,32 +49,72 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
     open_files.current = open_files.maximum;
     setrlimit(Resource::Nofile, open_files)?;
 
-    for (case, is_killed) in [("SIGKILL of the leader", true), ("leader move", false)] {
-        for side in run.sides(turn) {
-            let mut cluster = Cluster::start_with_tls(run, side).await?;
-            let mut crowd = Crowd::connect(run, &cluster).await?;
-            sleep(SETTLE_TIME).await;
+    for side in run.sides(turn) {
+        let mut cluster = Cluster::start_with_tls(run, side).await?;
+        let mut crowd = Crowd::connect(run, &cluster).await?;
+        sleep(SETTLE_TIME).await;
+        measure_idle_nodes(&mut cluster, table).await?;
 
-            let leader = cluster.wait_for_leader(TIMEOUT).await?;
+        let mut lost_before = 0;
+        for (case, fault) in FAULTS {
             let began = Instant::now();
-            if is_killed {
-                cluster.kill(leader)?;
-            } else {
-                cluster.move_leader((leader + 1) % cluster.len()).await?;
-            }
+            inject(fault, &mut cluster).await?;
             crowd.read().await?;
             let served = began.elapsed().as_secs_f64() * 1000.0;
 
             sleep(SETTLE_TIME).await;
-            let lost = crowd.lost_locks()? as f64;
-            table.add(
-                case,
-                side,
-                vec![("until all are served, ms", served), ("lost locks", lost)],
-            );
+            let lost = crowd.lost_locks()?;
+            let newly_lost = lost - std::mem::replace(&mut lost_before, lost);
+            let sample = vec![
+                ("until all are served, ms", served),
+                ("lost locks", newly_lost as f64),
+            ];
+            table.add(case, side, sample);
         }
     }
     Ok(())
+}
+
+/// Measures the leader and a follower, while the clients only renew their leases.
+async fn measure_idle_nodes(cluster: &mut Cluster<'_>, table: &mut Table) -> Result<()> {
+    let leader = cluster.wait_for_leader(TIMEOUT).await?;
+    let follower = (leader + 1) % cluster.len();
+
+    for (case, node) in [("idle leader", leader), ("idle follower", follower)] {
+        let process = cluster.pid(node)?;
+        let before = usage::cpu_time(process)?;
+        sleep(SETTLE_TIME).await;
+        let cores = (usage::cpu_time(process)? - before).div_duration_f64(SETTLE_TIME);
+
+        let open_files = fs::read_dir(format!("/proc/{process}/fd"))?.count();
+        let sample = vec![
+            ("% of a core", cores * 100.0),
+            ("MiB", usage::resident_kib(process)? as f64 / 1024.0),
+            ("open files", open_files as f64),
+        ];
+        table.add(case, cluster.side(), sample);
+    }
+    Ok(())
+}
+
+async fn inject(fault: Fault, cluster: &mut Cluster<'_>) -> Result<()> {
+    let leader = cluster.wait_for_leader(TIMEOUT).await?;
+    match fault {
+        Fault::LeaderMove => cluster.move_leader((leader + 1) % cluster.len()).await,
+        Fault::Stall => {
+            cluster.pause()?;
+            sleep(STALL_TIME).await;
+            (0..cluster.len()).try_for_each(|node| cluster.resume_node(node))
+        }
+        Fault::RollingRestart => {
+            for node in 0..cluster.len() {
+                cluster.restart_gracefully(node).await?;
+                sleep(SETTLE_TIME).await;
+            }
+            Ok(())
+        }
+        Fault::Kill => cluster.kill(leader),
+    }
 }
 
 enum Crowd {
@@ -66,13 +125,17 @@ enum Crowd {
 impl Crowd {
     /// Returns when each client holds its lock.
     async fn connect(run: &Run, cluster: &Cluster<'_>) -> Result<Crowd> {
-        if cluster.side() == Side::Etcd {
+        if cluster.side() == Side::Etcd || run.go_holders {
+            let endpoints = match cluster.side() {
+                Side::Etcd => cluster.etcd_tls_endpoints(),
+                _ => cluster.endpoints(),
+            };
             let mut command = Command::new(run.tool(Tool::EtcdLoad));
             command.args([
                 "-op=crowd".to_owned(),
                 format!("-clients={}", run.holders),
-                format!("-endpoints={}", cluster.etcd_tls_endpoints().join(",")),
-                format!("-tls-dir={}", run.certificate("bench").display()),
+                format!("-endpoints={}", endpoints.join(",")),
+                format!("-tls-dir={}", run.certificate("holder-").display()),
             ]);
             let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
             let output = BufReader::new(process.stdout.take().expect("it is piped"));
@@ -83,7 +146,10 @@ impl Crowd {
 
         let mut holders = Vec::new();
         let mut tasks = JoinSet::new();
-        for (number, client) in cluster.own_clients(run.holders)?.into_iter().enumerate() {
+        for number in 0..run.holders {
+            let certificate = run.certificate(&format!("holder-{number}"));
+            let options = Options::default().timeout(TIMEOUT).tls_dir(certificate);
+            let client = Client::connect(cluster.endpoints(), options)?;
             if tasks.len() == CONNECTS_MAX {
                 holders.push(tasks.join_next().await.expect("a task runs")??);
             }
@@ -103,7 +169,7 @@ impl Crowd {
         match self {
             Crowd::Rust(holders) => {
                 let read =
-                    |(client, _): &(Client, Lock)| client.timeout(TIMEOUT).get("none").send();
+                    |(client, _): &(Client, Lock)| client.get("none").send();
                 let reads: JoinSet<_> = holders.iter().map(read).collect();
                 for read in reads.join_all().await {
                     read?;

@@ -75,6 +75,9 @@ pub(crate) struct Run {
     /// Number of clients in the part "crowd"
     #[arg(long, help_heading = OTHERS, default_value_t = 2000)]
     pub(crate) holders: u32,
+    /// In "crowd", let raft-kv serve etcd's Go client instead of its Rust client
+    #[arg(long, help_heading = OTHERS)]
+    pub(crate) go_holders: bool,
 
     #[command(flatten)]
     pub(crate) programs: Programs,
@@ -249,7 +252,9 @@ impl Run {
         }
         self.build_tools()?;
         if self.against == Against::Tls || self.only.contains(&BenchmarkPart::Crowd) {
-            for owners in ["ca", "node 1 2 3 4 5 6 7", "client bench"] {
+            let holders = (0..self.holders).map(|number| format!(" holder-{number}"));
+            let clients = format!("client bench{}", holders.collect::<String>());
+            for owners in ["ca", "node 1 2 3 4 5 6 7", &clients] {
                 let mut command = Command::new(&self.programs.raft_cli);
                 command.arg("certs").args(owners.split(' '));
                 run_for_stdout(command.arg("--dir").arg(self.certificate("")))?;
@@ -262,12 +267,13 @@ impl Run {
         let mut tools = Vec::new();
         if self.uses_go_client() {
             tools.extend(clients::tools(self));
+        } else if self.only.contains(&BenchmarkPart::Crowd)
+            && (self.go_holders || self.against == Against::Etcd)
+        {
+            tools.push(Tool::EtcdLoad);
         }
         // Build etcd last, because that takes minutes, and other errors should appear first.
         if self.against == Against::Etcd {
-            if self.only.contains(&BenchmarkPart::Crowd) && !self.uses_go_client() {
-                tools.push(Tool::EtcdLoad);
-            }
             tools.push(Tool::Etcd);
         }
         tools
