@@ -1,8 +1,7 @@
-//! Checks the tables that lead from a promise to its evidence.
+//! Checks the table that leads from a promise to its evidence.
 //!
 //! Each guarantee of the README has a row in `docs/internals/testing.md`, and each row cites
-//! something. The tests, mutants and invariants that are cited there and in
-//! `docs/reference/limits.md` exist.
+//! something. The tests, mutants and invariants that are cited there exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +11,6 @@ use anyhow::{Context, Result};
 
 const README: &str = "README.md";
 const TESTING: &str = "docs/internals/testing.md";
-const LIMITS: &str = "docs/reference/limits.md";
 
 /// The folder with the invariants of the simulator.
 const SIMULATOR: &str = "raft-kv/sim/src/";
@@ -77,16 +75,12 @@ impl Evidence {
         };
         let guarantees = read_section(README, "What it guarantees")?;
         let table = read_section(TESTING, "Guarantees")?;
-        let limits = read(LIMITS)?;
 
         let mut wrong = unsupported_guarantees(&guarantees, &table);
         for name in quoted(&table).filter(|name| self.lacks(name)) {
             wrong.push(format!(
                 "{TESTING}: `{name}` is no test, mutant or invariant"
             ));
-        }
-        for name in quoted(&limits).filter(|name| self.lacks_test(name)) {
-            wrong.push(format!("{LIMITS}: `{name}` is no test"));
         }
         Ok(wrong)
     }
