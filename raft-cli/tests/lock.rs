@@ -443,6 +443,27 @@ fn revoking_the_lease_ends_the_command() {
     );
 }
 
+/// The kernel kills `setsid` with the watchdog, and leaves its job in a session of its own.
+#[cfg(target_os = "linux")]
+#[test]
+fn killing_the_watchdog_also_ends_a_job_in_another_session() {
+    let env = TestEnv::new(1);
+    let script = "echo $PPID > watchdog; \
+        exec setsid --fork --wait sh -c 'echo $$ > job; echo > ready; exec sleep 600'";
+    let mut holder = LockProcess::start_script(&env, &["lock", "l"], script);
+    let [watchdog, job] = ["watchdog", "job"].map(|name| {
+        let pid = std::fs::read_to_string(holder.folder.path().join(name)).unwrap();
+        Pid::from_raw(pid.trim_end().parse().unwrap()).unwrap()
+    });
+
+    rustix::process::kill_process(watchdog, Signal::KILL).unwrap();
+
+    // The job would keep standard error open, which `wait` reads to its end.
+    wait_until("the job is gone", || test_kill_process_group(job).is_err());
+    let (_, message) = holder.wait();
+    assert!(message.contains("so the command was stopped"), "{message}");
+}
+
 /// The inner lock is still held. Without the outer lock, its command would get ten seconds after
 /// SIGTERM. F-C11.
 #[test]

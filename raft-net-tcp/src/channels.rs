@@ -31,7 +31,7 @@ const KIND_CLOSE: u8 = 4;
 /// The size of the kind and the request id before the body of a channel's frame.
 const DATA_PREFIX_BYTES: u32 = 9;
 /// A side sends no further frame on a channel while this many bytes of it are unacknowledged.
-const WINDOW_BYTES: usize = 4 << 20;
+const WINDOW_BYTES: usize = 1 << 20;
 /// The number of bytes after which a side that keeps up acknowledges them.
 const CREDIT_BYTES_MIN: usize = WINDOW_BYTES / 8;
 

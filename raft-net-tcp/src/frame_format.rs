@@ -202,5 +202,5 @@
 //! | 3 | credit | `u64`: how many further bytes the receiver has taken |
 //! | 4 | close | as in CLOSE |
 //!
-//! A channel's frame counts as its body and 24 bytes. While 4 MiB have no credit, a side sends no
+//! A channel's frame counts as its body and 24 bytes. While 1 MiB has no credit, a side sends no
 //! data, except for the last frames before it closes the channel.

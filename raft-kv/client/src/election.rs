@@ -56,8 +56,6 @@ struct ObservedElection {
 enum Progress {
     /// The leader must be read at this revision, or at the newest one for 0.
     Read(Revision),
-    /// The leader is known up to this revision.
-    Known(Revision),
     /// A watch reports changes of the leader's key, or the first candidate if there is no leader.
     Watching(Box<Watch>),
 }
@@ -87,15 +85,6 @@ impl ObservedElection {
         let leader = self.leader.as_ref().and_then(Option::as_ref);
         match &mut self.progress {
             &mut Progress::Read(revision) => self.read_leader(revision).await.map(Some),
-            &mut Progress::Known(revision) => {
-                let keys = match leader {
-                    Some(leader) => KeyRange::Key(leader.key.clone()),
-                    None => lock_queue::queue_range(&self.name),
-                };
-                let watch = self.client.watch(keys).from(revision + 1).await?;
-                self.progress = Progress::Watching(Box::new(watch));
-                Ok(None)
-            }
             Progress::Watching(watch) => {
                 let update = watch.next().await?;
                 match (update.events.as_slice(), leader) {
@@ -116,6 +105,7 @@ impl ObservedElection {
         }
     }
 
+    /// Reads the leader, and starts the watch for its successor.
     async fn read_leader(&mut self, revision: Revision) -> Result<Option<KeyValue>, WatchError> {
         let query = Query {
             revision,
@@ -123,11 +113,20 @@ impl ObservedElection {
         };
         let (header, front) = read(&self.client, query, false).await?;
 
-        self.progress = Progress::Known(match revision {
+        let leader = front.kvs.into_iter().next();
+
+        // Watch at once, because the history may be compacted before the next call.
+        let keys = match &leader {
+            Some(leader) => KeyRange::Key(leader.key.clone()),
+            None => lock_queue::queue_range(&self.name),
+        };
+        let read_at = match revision {
             0 => header.revision,
             revision => revision,
-        });
-        Ok(front.kvs.into_iter().next())
+        };
+        let watch = self.client.watch(keys).from(read_at + 1).await?;
+        self.progress = Progress::Watching(Box::new(watch));
+        Ok(leader)
     }
 }
 

@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::thread::{self, ThreadId};
-use std::time::Duration;
 
-use raft_kv_api::access::{ADMIN, has_limited_share};
+use raft_kv_api::access::has_limited_share;
 use raft_net_tcp::Security;
 use raft_node_protocol::connection_limit::{ConnectionLimit, Place, Priority};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
@@ -17,7 +16,6 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use crate::authentication::user_of_certificate;
-use crate::error::{Status, TOO_MANY_CONNECTIONS};
 use crate::lock;
 
 /// The most bytes that a connection reads before it yields. They can be a hundred requests, and all
@@ -28,10 +26,6 @@ use crate::lock;
 const READ_BYTES_MAX: usize = 4 << 10;
 /// Like [`READ_BYTES_MAX`], for an unauthenticated client. Requests can be as short as 13 bytes.
 const UNAUTHENTICATED_READ_BYTES_MAX: usize = 1 << 10;
-
-/// How long a connection waits for a slot at least, before another one of the etcd API can displace
-/// it. gRPC reconnects at once after that, so a crowd would otherwise cause endless handshakes.
-const DISPLACED_AGE_MIN: Duration = Duration::from_secs(10);
 
 type ReadPermitSender = oneshot::Sender<()>;
 
@@ -95,22 +89,18 @@ impl ConnectionGroups {
         }
     }
 
-    /// Admits a new connection. None if too many wait for a slot. An unauthenticated connection,
-    /// such as a probe of Kubernetes, is limited elsewhere, and counts here only once it logs in.
-    pub fn try_add_connection(
-        &self,
-        security: &Security,
-        is_authenticated: bool,
-    ) -> Option<ConnectionSlot> {
+    /// Admits a new connection. An unauthenticated one, such as a probe of Kubernetes, is limited
+    /// elsewhere, and counts here only once it logs in.
+    pub fn add_connection(&self, security: &Security, is_authenticated: bool) -> ConnectionSlot {
         let slot = ConnectionSlot::default();
         if is_authenticated {
             // Without TLS, the name is empty.
             let user = user_of_certificate(security).map(|(name, _)| name);
-            slot.move_to_user(&user.unwrap_or_default(), self).ok()?;
+            slot.move_to_user(&user.unwrap_or_default(), self);
         } else {
             lock(&slot.0).group = self.group_for_user(None);
         }
-        Some(slot)
+        slot
     }
 
     /// Returns the group of a user, or for `None` the group of unauthenticated clients. None if the
@@ -153,23 +143,17 @@ struct SlotState {
 
 impl ConnectionSlot {
     /// Moves the connection to the group of `user`, as whom the client has authenticated.
-    pub(crate) fn move_to_user(&self, user: &str, groups: &ConnectionGroups) -> Result<(), Status> {
+    pub(crate) fn move_to_user(&self, user: &str, groups: &ConnectionGroups) {
         let mut state = lock(&self.0);
         if state.place.is_none() {
-            let age_min = match user {
-                ADMIN => Duration::ZERO,
-                _ => DISPLACED_AGE_MIN,
-            };
-            let name = user.to_owned().into();
-            let place = groups.limit.admit(name, state.displaced.clone(), age_min);
-            state.place = Some(place.ok_or(TOO_MANY_CONNECTIONS)?);
+            let displaced = state.displaced.clone();
+            state.place = Some(groups.limit.admit(user.to_owned().into(), displaced));
         }
 
         if state.user.as_deref() != Some(user) {
             state.group = groups.group_for_user(Some(user));
             state.user = Some(user.to_owned());
         }
-        Ok(())
     }
 
     /// Whether a request is served, or must wait because the connection has no slot.
@@ -339,12 +323,10 @@ mod tests {
 
     #[tokio::test]
     async fn many_connections_of_a_user_get_no_more_reads_than_one() {
-        let groups = ConnectionGroups::new(ConnectionLimit::new(1000, 1));
+        let groups = ConnectionGroups::new(ConnectionLimit::new(1000, 1, 1));
         let connection = |user: Option<&str>| {
             let security = user.map(with_certificate).unwrap_or_default();
-            let group = groups
-                .try_add_connection(&security, user.is_some())
-                .unwrap();
+            let group = groups.add_connection(&security, user.is_some());
             FairIo::new(BufReader::new(repeat(0)), Arc::default(), group)
         };
         for flooding_user in [None, Some("eve")] {
@@ -397,21 +379,20 @@ mod tests {
 
     #[tokio::test]
     async fn one_user_cannot_take_all_connection_slots() {
-        let groups = ConnectionGroups::new(ConnectionLimit::new(8, 2));
-        let connect = |user| groups.try_add_connection(&with_certificate(user), true);
-        let open: Vec<_> = std::iter::from_fn(|| connect("eve")).collect();
+        let groups = ConnectionGroups::new(ConnectionLimit::new(8, 2, 1));
+        let connect = |user| groups.add_connection(&with_certificate(user), true);
+        let open = ["eve"; 6].map(connect);
         let served = open.iter().filter(|slot| slot.admits(Priority::Ordinary));
-        assert_eq!((open.len(), served.count()), (6, 4));
+        assert_eq!(served.count(), 4);
 
         // Authenticating after connecting does not bypass the user's limit.
-        let late = groups
-            .try_add_connection(&Security::default(), false)
-            .unwrap();
-        late.move_to_user("eve", &groups).unwrap_err();
-        late.move_to_user("web", &groups).unwrap();
-        assert!(late.admits(Priority::Ordinary));
+        for (user, is_served) in [("eve", false), ("web", true)] {
+            let late = groups.add_connection(&Security::default(), false);
+            late.move_to_user(user, &groups);
+            assert_eq!(late.admits(Priority::Ordinary), is_served);
+        }
 
         drop(open);
-        assert!(connect("eve").unwrap().admits(Priority::Ordinary));
+        assert!(connect("eve").admits(Priority::Ordinary));
     }
 }

@@ -532,7 +532,7 @@ impl FrontEnd {
         if let Identity::Token(token) = &sender {
             connection
                 .group
-                .move_to_user(token.user(), &self.connection_groups)?;
+                .move_to_user(token.user(), &self.connection_groups);
         }
         Ok(sender)
     }

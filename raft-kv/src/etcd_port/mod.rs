@@ -337,13 +337,8 @@ async fn serve(
     is_authenticated: Arc<AtomicBool>,
 ) {
     let was_authenticated = is_authenticated.load(Ordering::Relaxed);
-    let Some(group) = etcd
-        .connection_groups
-        .try_add_connection(&connection.security, was_authenticated)
-    else {
-        // The limit has logged why.
-        return;
-    };
+    let groups = &etcd.connection_groups;
+    let group = groups.add_connection(&connection.security, was_authenticated);
     if let Err(error) = connection
         .stream
         .get_mut()

@@ -99,7 +99,7 @@ impl TestServer {
             budgets: EtcdBudgets::new(&raft_node_protocol::budget::Budgets::default()),
             front_end: OnceLock::new(),
             connection_groups: Arc::new(ConnectionGroups::new(
-                raft_node_protocol::connection_limit::ConnectionLimit::new(10_000, 64),
+                raft_node_protocol::connection_limit::ConnectionLimit::new(10_000, 64, 1),
             )),
             progress_interval: Duration::from_secs(5),
         };

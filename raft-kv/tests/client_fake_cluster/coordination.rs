@@ -537,6 +537,22 @@ async fn an_observer_learns_that_leaders_may_be_missing() {
     assert_eq!(now.value, format!("{:0>500}", 99));
 }
 
+#[tokio::test]
+async fn a_compaction_between_two_calls_does_not_disturb_an_observer() {
+    let cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    let mut observer = client.observe("e");
+    let leadership = client.campaign("e", "first").await.unwrap();
+    assert_eq!(observer.next().await.unwrap().unwrap().value, "first");
+
+    client.put("a", "1").await.unwrap();
+    let newest = client.put("a", "2").await.unwrap().revision;
+    client.compact(newest).await.unwrap();
+    leadership.proclaim("second").await.unwrap();
+
+    assert_eq!(observer.next().await.unwrap().unwrap().value, "second");
+}
+
 /// The new key has the same name and lease, but it is the last one in the queue.
 #[tokio::test]
 async fn a_holder_whose_key_is_replaced_in_one_transaction_has_lost_the_lock() {

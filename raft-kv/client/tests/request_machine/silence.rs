@@ -63,12 +63,25 @@ fn a_silent_leader_is_dialed_again_while_its_followers_respond() {
 }
 
 #[test]
-fn connections_that_a_firewall_has_forgotten_are_replaced_within_a_ttl() {
+fn connections_that_a_firewall_has_forgotten_are_replaced() {
     let (mut script, [leader, ..]) = connected_to_all();
     script.put(20_000);
 
     script.advance(6000);
 
+    assert!(script.disconnects.contains(&leader));
+}
+
+/// With a TTL of 10 s, a renewal has 6.5 s, and `raft-cli lock` stops its command after 5 s of them.
+#[test]
+fn a_renewal_outwaits_a_stall_but_leaves_time_for_a_new_connection() {
+    let (mut script, [leader, ..]) = connected_to_all();
+    let read = Read::Lease(raft_kv_api::LeaseRequest::KeepAlive { lease: 1 });
+    script.submit(Submission::Read { read, stale: false }, 6500);
+
+    script.advance(4200);
+    assert_eq!(script.disconnects, []);
+    script.advance(200);
     assert!(script.disconnects.contains(&leader));
 }
 

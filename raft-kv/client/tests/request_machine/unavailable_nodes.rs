@@ -94,3 +94,23 @@ fn the_failure_has_the_reason_of_the_node_if_no_other_serves() {
         assert!(message.contains(REASON), "{message}");
     }
 }
+
+#[test]
+fn a_write_that_a_full_node_refuses_waits_for_seconds_and_delays_no_other() {
+    let (mut script, leader) = Script::with_leader_and_session(&["a:1"]);
+    let is_write = |request: &Request| matches!(request, Request::Write(_));
+    script.put(10_000);
+    let (id, refused) = script.take_write(leader);
+    let problem = raft_kv_api::ProblemKind::TooManyConnections.with_text("full");
+    script.respond(leader, id, Err(RequestError::NotNow(problem.into())));
+
+    script.put(10_000);
+    let (id, other) = script.take_write(leader);
+    assert_ne!(other.sequence, refused.sequence);
+    script.respond(leader, id, put_reply(2));
+
+    script.advance(1900);
+    assert_eq!(script.take_request(leader, is_write), None);
+    script.advance(2200);
+    assert_eq!(script.take_write(leader).1.sequence, refused.sequence);
+}

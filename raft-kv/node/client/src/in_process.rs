@@ -36,7 +36,7 @@ pub trait LocalNode<P: Protocol>: Send + Sync {
     /// many are open.
     async fn serve(
         &self,
-        requests: mpsc::UnboundedReceiver<(u64, Request<P>)>,
+        requests: mpsc::UnboundedReceiver<(u64, Box<Request<P>>)>,
         respond: Box<ResponseCallback<P>>,
     );
 }

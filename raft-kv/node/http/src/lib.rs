@@ -51,6 +51,9 @@ pub use hyper::StatusCode;
 pub use routes::{HttpResponse, Site, UNKNOWN_HOST_MESSAGE, is_health_check_path, text_response};
 pub use web_ui_tabs::{Tab, TabContent, Tabs, Visitor};
 
+/// The size of a connection's read buffer, which each of thousands of etcd clients has.
+const READ_BUFFER_BYTES: usize = 4 << 10;
+
 /// The limit on open HTTP connections. Further connections get status 503.
 const CONNECTIONS_MAX: usize = 64;
 /// The lower bound of the limit on evictable connections, which is otherwise the limit on waiting
@@ -169,7 +172,7 @@ async fn dispatch_connections(
     {
         while tasks.try_join_next().is_some() {}
         let connection = Connection {
-            stream: BufReader::new(stream),
+            stream: BufReader::with_capacity(READ_BUFFER_BYTES, stream),
             security: site.node_security.trusted_client_security(security),
         };
         let dispatch =

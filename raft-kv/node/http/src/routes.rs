@@ -143,7 +143,7 @@ impl Site {
         );
         Self {
             evictable_connections_max: EVICTABLE_CONNECTIONS_MIN
-                .max(port.connection_limit.waiting_max()),
+                .max(port.connection_limit.operators_max()),
             forwarding: Some(CachedForwardingCheck::new(port.forwarding.clone())),
             ..site
         }

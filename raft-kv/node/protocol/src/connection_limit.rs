@@ -1,7 +1,7 @@
 //! The limit on the connections of clients, which all protocols of a node share.
 //!
-//! A full node still accepts connections, but they *wait*: it serves only those of their requests
-//! that have a [`Priority`]. So operators always get in. A waiting client that renews a lease takes
+//! A full node still accepts every connection, but it *waits*: the node serves only those of its
+//! requests that have a [`Priority`]. So operators always get in. A waiting client that renews a lease takes
 //! the slot of the newest client without one, so no crowd can take a lock from its holder, even after
 //! a restart. For that to work, a full node gives no lease to further clients once there are as many
 //! leases as slots.
@@ -28,8 +28,8 @@ pub enum Priority {
     Ordinary,
     /// The request opens a stream, which needs a slot even if the user is `admin`.
     Stream,
-    /// The request asks about the cluster, and is always served.
-    Probe,
+    /// The request is always served, because it asks about the cluster, or may use or release a lock.
+    Exempt,
     /// An operator's request, which is always served. Its connection must last until it is done.
     Operator,
     /// The request is for a new lease.
@@ -42,9 +42,9 @@ impl Priority {
     /// The priority of a request, if the protocol has no leases.
     pub fn of<P: Protocol>(request: &Request<P>) -> Self {
         match request {
-            Request::Status | Request::Confirm { .. } => Self::Probe,
+            Request::Status | Request::Confirm { .. } => Self::Exempt,
             // Health checks send commands without an operation.
-            Request::Write(command) if command.operation.is_none() => Self::Probe,
+            Request::Write(command) if command.operation.is_none() => Self::Exempt,
             Request::Admin(_) | Request::Backup { .. } => Self::Operator,
             Request::Write(_) | Request::App(_) => Self::Ordinary,
         }
@@ -57,13 +57,20 @@ enum Class {
     Ordinary,
     /// The connection has a slot, and its client has used a lease.
     Holder,
-    /// The connection has no slot. The oldest of these makes room for a new one.
-    Waiting,
-    /// Like `Waiting`, but only another operator can displace the connection.
+    /// The connection waits, and has been refused a request.
+    Refused,
+    /// The connection waits, and may yet turn out to be a holder's.
+    Quiet,
+    /// The connection waits, but is served like a holder's, because its client renews a lease.
+    Renewing,
+    /// The connection has no slot, and only another operator can displace it.
     Operator,
 }
 
 impl Class {
+    /// The waiting connections, in the order in which they make room for new ones.
+    const WAITING: [Self; 3] = [Self::Refused, Self::Quiet, Self::Renewing];
+
     fn has_slot(self) -> bool {
         matches!(self, Self::Ordinary | Self::Holder)
     }
@@ -73,8 +80,8 @@ impl Class {
 #[derive(Debug)]
 pub struct ConnectionLimit {
     slots_max: usize,
-    /// The limit on waiting connections, and also on those of operators.
     waiting_max: usize,
+    operators_max: usize,
     /// The number of leases in the node's state.
     leases: AtomicUsize,
     table: Mutex<Table>,
@@ -83,7 +90,7 @@ pub struct ConnectionLimit {
 #[derive(Debug, Default)]
 struct Table {
     /// The connections of each class by their numbers, which rise.
-    classes: [BTreeMap<u64, Entry>; 4],
+    classes: [BTreeMap<u64, Entry>; 6],
     slots_by_user: BTreeMap<Bytes, usize>,
     last_number: u64,
     last_warning_at: Option<Instant>,
@@ -92,7 +99,6 @@ struct Table {
 #[derive(Debug)]
 struct Entry {
     user: Bytes,
-    opened_at: Instant,
     displaced: Arc<Notify>,
 }
 
@@ -108,13 +114,14 @@ pub struct Place {
 }
 
 impl ConnectionLimit {
-    /// Creates a limit of `slots_max` connections. Besides them, `waiting_max` may wait, and as many
-    /// may belong to operators.
+    /// Creates a limit of `slots_max` connections. Besides them, `waiting_max` may wait, and
+    /// `operators_max` may belong to operators.
     #[must_use]
-    pub fn new(slots_max: usize, waiting_max: usize) -> Arc<Self> {
+    pub fn new(slots_max: usize, waiting_max: usize, operators_max: usize) -> Arc<Self> {
         Arc::new(Self {
             slots_max,
             waiting_max,
+            operators_max,
             leases: AtomicUsize::new(0),
             table: Mutex::default(),
         })
@@ -125,16 +132,16 @@ impl ConnectionLimit {
         self.slots_max
     }
 
-    /// The limit on waiting connections.
-    pub fn waiting_max(&self) -> usize {
-        self.waiting_max
+    /// The limit on the connections of operators that have no slot.
+    pub fn operators_max(&self) -> usize {
+        self.operators_max
     }
 
     /// The number of slots in use, and of connections without one.
     pub fn usage(&self) -> (usize, usize) {
         let table = self.table();
-        let waiting = table.count(Class::Waiting) + table.count(Class::Operator);
-        (table.used_slots(), waiting)
+        let without_slot = table.waiting() + table.count(Class::Operator);
+        (table.used_slots(), without_slot)
     }
 
     /// Reports the number of leases in the node's state.
@@ -142,37 +149,32 @@ impl ConnectionLimit {
         self.leases.store(count, Ordering::Relaxed);
     }
 
-    /// Admits a new connection, which waits if there is no slot. If too many wait, it displaces the
-    /// oldest, unless that is younger than `displaced_age_min`: then it is refused. `displaced` is
-    /// notified when the new connection must close in turn.
-    pub fn admit(
-        self: &Arc<Self>,
-        user: Bytes,
-        displaced: Arc<Notify>,
-        displaced_age_min: Duration,
-    ) -> Option<Place> {
+    /// Admits a new connection, which waits if there is no slot. If too many wait, it displaces one
+    /// of them, because only its requests can tell whether it is a holder's. `displaced` is notified
+    /// when the new connection must close in turn.
+    pub fn admit(self: &Arc<Self>, user: Bytes, displaced: Arc<Notify>) -> Place {
         let mut table = self.table();
         if self.has_room(&table, &user) {
-            return Some(self.add(&mut table, Class::Ordinary, user, displaced));
+            return self.add(&mut table, Class::Ordinary, user, displaced);
         }
 
         if table.is_warning_due() {
             warn!("{}", self.refusal(&table, &user));
         }
-        if table.count(Class::Waiting) >= self.waiting_max {
-            let (&oldest, entry) = table.of(Class::Waiting).first_key_value()?;
-            if entry.opened_at.elapsed() < displaced_age_min {
-                return None;
-            }
-            table.displace(oldest);
+        let oldest = |class| table.of(class).keys().next().copied();
+        if table.waiting() >= self.waiting_max
+            && let Some(number) = Class::WAITING.into_iter().find_map(oldest)
+        {
+            table.displace(number);
         }
-        Some(self.add(&mut table, Class::Waiting, user, displaced))
+        self.add(&mut table, Class::Quiet, user, displaced)
     }
 
-    /// Takes a slot for a socket that this node opens for a user. None if there is no room.
+    /// Takes a slot for a socket that this node opens for a user, which may carry renewals. None if
+    /// there is no room.
     pub fn reserve(self: &Arc<Self>, user: Bytes) -> Option<Place> {
         let mut table = self.table();
-        let has_room = self.has_room(&table, &user);
+        let has_room = self.make_room(&mut table, &user);
         has_room.then(|| self.add(&mut table, Class::Holder, user, Arc::default()))
     }
 
@@ -183,7 +185,7 @@ impl ConnectionLimit {
             return Some(self.refusal(&table, b""));
         }
 
-        let (_, newest) = table.of(Class::Waiting).last_key_value()?;
+        let (_, newest) = table.of(Class::Refused).last_key_value()?;
         let is_refused = !self.has_room(&table, &newest.user);
         let text = "a user has reached its share of the connections; the log names it";
         is_refused.then(|| ProblemKind::TooManyUserConnections.with_text(text))
@@ -200,7 +202,6 @@ impl ConnectionLimit {
         let number = table.last_number;
         let entry = Entry {
             user: user.clone(),
-            opened_at: Instant::now(),
             displaced,
         };
         table.insert(class, number, entry);
@@ -281,40 +282,54 @@ impl Place {
     pub fn check(&self, priority: Priority) -> Result<(), Problem> {
         let has_slot = self.has_slot.load(Ordering::Relaxed);
         let is_ordinary = matches!(priority, Priority::Ordinary | Priority::Stream);
-        if !self.needs_check() || priority == Priority::Probe || (has_slot && is_ordinary) {
+        if !self.needs_check() || priority == Priority::Exempt || (has_slot && is_ordinary) {
             return Ok(());
         }
 
         let (limit, user) = (&self.limit, &self.user);
         let mut table = limit.table();
         let has_room = has_slot || limit.has_room(&table, user);
+        let renews = table.of(Class::Renewing).contains_key(&self.number);
         let class = match priority {
+            Priority::Exempt => return Ok(()),
+            Priority::Ordinary | Priority::Stream if renews => return Ok(()),
             Priority::Ordinary | Priority::Stream if has_room => Class::Ordinary,
             Priority::Ordinary if user == ADMIN => return Ok(()),
             Priority::Grant if has_room && limit.has_room_for_lease(&table, user) => Class::Holder,
             Priority::Ordinary | Priority::Stream | Priority::Grant => {
+                if table.of(Class::Quiet).contains_key(&self.number) {
+                    self.move_to(&mut table, Class::Refused);
+                }
                 return Err(limit.refusal(&table, user));
             }
             Priority::Renewal if has_room || limit.make_room(&mut table, user) => Class::Holder,
-            Priority::Renewal | Priority::Probe => return Ok(()),
+            Priority::Renewal => Class::Renewing,
             Priority::Operator if has_room => Class::Holder,
             Priority::Operator => Class::Operator,
         };
-
-        // A connection that was displaced meanwhile is about to close.
-        if let Some(entry) = table.remove(self.number) {
-            if class == Class::Operator
-                && table.count(class) >= limit.waiting_max
-                && let Some((&oldest, _)) = table.of(class).first_key_value()
-            {
-                table.displace(oldest);
-            }
-            table.insert(class, self.number, entry);
-            self.has_slot.store(class.has_slot(), Ordering::Relaxed);
-            self.is_holder
-                .store(class == Class::Holder, Ordering::Relaxed);
-        }
+        self.move_to(&mut table, class);
         Ok(())
+    }
+
+    fn move_to(&self, table: &mut Table, class: Class) {
+        // A connection that was displaced meanwhile is about to close.
+        let Some(entry) = table.remove(self.number) else {
+            return;
+        };
+
+        if class == Class::Operator && table.count(class) >= self.limit.operators_max {
+            // A user with many such connections displaces only its own.
+            let oldest_first = table.of(class).iter();
+            let found = oldest_first.min_by_key(|(_, other)| other.user != self.user);
+            if let Some((&number, _)) = found {
+                table.displace(number);
+            }
+        }
+
+        table.insert(class, self.number, entry);
+        self.has_slot.store(class.has_slot(), Ordering::Relaxed);
+        self.is_holder
+            .store(class == Class::Holder, Ordering::Relaxed);
     }
 }
 
@@ -326,17 +341,16 @@ impl Drop for Place {
 
 impl Table {
     fn of(&self, class: Class) -> &BTreeMap<u64, Entry> {
-        let [ordinary, holders, waiting, operators] = &self.classes;
-        match class {
-            Class::Ordinary => ordinary,
-            Class::Holder => holders,
-            Class::Waiting => waiting,
-            Class::Operator => operators,
-        }
+        let entries = self.classes.get(class as usize);
+        entries.expect("each class has a map")
     }
 
     fn count(&self, class: Class) -> usize {
         self.of(class).len()
+    }
+
+    fn waiting(&self) -> usize {
+        Class::WAITING.map(|class| self.count(class)).iter().sum()
     }
 
     fn used_slots(&self) -> usize {

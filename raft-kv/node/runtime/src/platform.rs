@@ -37,15 +37,18 @@ pub(crate) fn open_files_max() -> Option<u64> {
     }
 }
 
-/// The memory of the machine, or the limit of this process's container if that is lower. None if the
+/// The memory of the machine, or the limit of this process's cgroup if that is lower. None if the
 /// system does not tell.
 pub(crate) fn memory_bytes() -> Option<u64> {
     cfg_select! {
         target_os = "linux" => {
             let system = rustix::system::sysinfo();
             let machine = system.totalram as u64 * u64::from(system.mem_unit);
-            // Without a limit, the file is missing, or says "max".
-            let limit = std::fs::read_to_string("/sys/fs/cgroup/memory.max").unwrap_or_default();
+            // Without a limit of cgroup v2, a file is missing, or says "max".
+            let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+            let cgroup = read("/proc/self/cgroup");
+            let cgroup = cgroup.trim_end().trim_start_matches("0::");
+            let limit = read(&format!("/sys/fs/cgroup{cgroup}/memory.max"));
             Some(limit.trim_end().parse().unwrap_or(u64::MAX).min(machine))
         }
         _ => None,

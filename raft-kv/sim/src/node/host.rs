@@ -291,9 +291,7 @@ impl<A: App> World<A> {
             self.rejoined(host);
         }
 
-        let snapshot = raft_state
-            .as_ref()
-            .and_then(|raft_state| raft_state.snapshot.clone());
+        let snapshot = raft_state.as_ref().and_then(|disk| disk.snapshot.clone());
         let held_log = raft_state.as_ref().map_or_else(Vec::new, starts_of_terms);
         let start = StartParams {
             member,

@@ -145,11 +145,11 @@ impl SharedWatchState {
 
         let body = body.map(|reply| KvReply::Watch(reply).into());
         let on_sent = client.on_sent.clone();
-        let sent = client.outlet.send(OutgoingResponse {
+        let sent = client.outlet.send(Box::new(OutgoingResponse {
             request_id,
             response: PreparedResponse::Response(Response { header, body }),
             held: HeldResources::Stream(InFlight { bytes, on_sent }),
-        });
+        }));
 
         // If the connection is closing, release the message's in-flight bytes here. Its drop
         // handler would deadlock, because the caller holds the lock.

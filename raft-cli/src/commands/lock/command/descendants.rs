@@ -38,6 +38,14 @@ impl Descendants {
         }
     }
 
+    /// Counts the present daemons as part of the command. After the end of the watchdog, nobody can
+    /// tell them from the processes that the command has waited for.
+    pub(super) fn include_daemons(&mut self) {
+        let children = process_table().into_iter();
+        let children = children.filter(|process| process.parent == own_id());
+        self.sessions.extend(children.map(|child| child.session));
+    }
+
     /// Lists the running processes of the command. Those that are found once are found again after
     /// their parents have ended, so call this before any signal that may end a parent.
     pub(super) fn find(&mut self) -> Vec<Process> {

@@ -315,7 +315,7 @@ impl LockHolder {
         let give_up = Uptime::now().plus(KILL_TIMEOUT);
         loop {
             // Send SIGKILL in each round, because a process may have forked in the meantime.
-            processes.signal_all(&[Signal::KILL]);
+            processes.kill_with_daemons();
             processes.reap();
 
             let are_processes_gone = processes.are_gone();

@@ -149,6 +149,11 @@ impl LockRequest {
             failure.print(&mut context.output)?;
         }
 
+        let fate = if are_processes_gone {
+            "so the command was stopped"
+        } else {
+            "and the command may still be running"
+        };
         match reason {
             EndReason::Exited(status) => {
                 // Only print a failed release, and keep the command's exit status. The lease will
@@ -160,21 +165,13 @@ impl LockRequest {
                 }
                 Ok(status.code())
             }
-            EndReason::LockLost if !are_processes_gone => Err(lost_lock_failure(
-                context,
-                "the lock was lost, and the command may still be running",
-            )),
-            EndReason::WatchdogKilled if !are_processes_gone => Err(Failure::new(
-                Exit::Other,
-                "the command's watchdog was killed, and the command may still be running",
-            )),
             EndReason::LockLost => Err(lost_lock_failure(
                 context,
-                "the lock was lost, so the command was stopped",
+                &format!("the lock was lost, {fate}"),
             )),
             EndReason::WatchdogKilled => Err(Failure::new(
                 Exit::Other,
-                "the command's watchdog was killed, so the command was killed too",
+                format!("the command's watchdog was killed, {fate}"),
             )),
             // The watchdog has already printed the error.
             EndReason::NotStarted => Ok(EXIT_FAILED),

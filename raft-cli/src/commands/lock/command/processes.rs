@@ -14,7 +14,6 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::descendants::Descendants;
-use super::signals::TERMINATING_SIGNALS;
 
 /// How a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -60,9 +59,8 @@ impl CommandProcesses {
 
     /// Sends a signal to the command's process group, as a terminal would.
     pub(super) fn forward(&mut self, signal: Signal) {
-        if TERMINATING_SIGNALS.contains(&signal) {
-            self.descendants.find();
-        }
+        // The signal may end a parent, whose child would then look like a daemon.
+        self.descendants.find();
         self.signal_group(signal);
     }
 
@@ -78,6 +76,12 @@ impl CommandProcesses {
                 let _ = kill_process(id, signal);
             }
         }
+    }
+
+    /// Kills all descendants of this process, even daemons.
+    pub(super) fn kill_with_daemons(&mut self) {
+        self.descendants.include_daemons();
+        self.signal_all(&[Signal::KILL]);
     }
 
     /// Sends a signal to the command's process group. Returns false if it was not sent.

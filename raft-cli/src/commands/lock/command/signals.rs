@@ -22,8 +22,7 @@ const FORWARDED_SIGNALS: [Signal; 9] = [
 ];
 
 /// The signals that ask the holder to release the lock.
-pub(super) const TERMINATING_SIGNALS: [Signal; 4] =
-    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+const TERMINATING_SIGNALS: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
 /// A stream of caught signals. Dropping it does not restore the kernel's default actions.
 pub(crate) struct Signals {

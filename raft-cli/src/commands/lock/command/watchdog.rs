@@ -264,6 +264,10 @@ impl Watchdog {
         while matches!(self.signals.read(&mut [0; 64]), Ok(1..)) {}
         self.read_holder_messages();
         if self.is_holder_gone {
+            // An outer lock may be about to pass on. Only on Linux can it end this command itself.
+            if !cfg!(target_os = "linux") {
+                self.deadlines = Deadlines::PASSED;
+            }
             self.terminate(EndCause::HolderGone);
         }
     }

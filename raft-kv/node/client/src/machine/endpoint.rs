@@ -102,6 +102,8 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) silent_since: Option<Time>,
     /// Since when the node has sent nothing, although it was sent a request.
     pub(super) awaited_since: Option<Time>,
+    /// When the connection is closed, if that wait has become long and continues.
+    pub(super) give_up_at: Time,
     /// When the node last sent anything.
     pub(super) heard_at: Time,
     /// The earliest time to open a connection for follower reads.
@@ -141,6 +143,7 @@ impl<E: AppError> Endpoint<E> {
             reads_paused_until: Time::ZERO,
             silent_since: None,
             awaited_since: None,
+            give_up_at: Time::ZERO,
             heard_at: Time::ZERO,
             connect_for_reads_at: Time::ZERO,
             requests_awaiting_connection: Vec::new(),

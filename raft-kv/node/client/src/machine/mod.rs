@@ -632,8 +632,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.mark_maybe_applied(key, attempt.is_some());
                 self.fail(key, cause);
             } else {
-                // A timer before the deadline belongs to a slow read. Re-arm it, and try another
-                // node.
+                // A timer before the deadline belongs to a slow read or a delayed retry. Re-arm it, and
+                // try again.
                 self.set_timer(key, deadline);
                 match attempt {
                     Some(id) if self.is_linearizable_read(key) => {

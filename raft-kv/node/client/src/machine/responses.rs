@@ -7,6 +7,7 @@ use super::cluster_choice::Step;
 use super::endpoint::{Endpoint, EndpointIndex};
 use super::read_and_stream_traits::Read;
 use super::session::{OpenSession, Session};
+use super::unavailable_nodes::is_full;
 use super::{
     Attempt, AttemptPurpose, ConnectionId, Extension, Machine, RequestKey, RequestOutcome,
     Submission, Time,
@@ -387,6 +388,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             if error == RequestError::Busy && self.is_read(key) {
                 return self.delay_read(now, key);
             }
+            if attempt.to_leader && is_full(&error) {
+                return self.wait_for_room(now, key);
+            }
         }
         if !attempt.to_leader {
             self.back_off_stale_reads(now);
@@ -450,9 +454,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .busy_backoff
             .delay_after_retries(open.busy_retries, &mut self.rng);
         open.busy_retries = open.busy_retries.saturating_add(1);
+        self.retry_at(key, now + wait);
+    }
+
+    pub(super) fn retry_at(&mut self, key: RequestKey, time: Time) {
+        let open = self.requests.get_mut(&key).expect("the request is open");
         open.attempt = None;
         open.is_retry = true;
-        self.set_timer(key, now + wait);
+        self.set_timer(key, time);
     }
 
     /// Sends a stale read to the leader, after another node has rejected it.

@@ -14,7 +14,7 @@ use crate::failure::EndpointState;
 
 /// The silence after which a client turns away from a node, if that may help.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The silence after which it reconnects in any case. A lock with the default TTL survives that.
+/// The silence after which it reconnects in any case, unless a renewal cannot wait as long.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// A sign of life after this much silence is the end of a stall.
 const STALL_MIN: Duration = Duration::from_secs(2);
@@ -75,13 +75,29 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 continue;
             }
 
-            if now >= since + SILENCE_MAX || self.may_reconnecting_help(index, endpoint, since) {
+            let give_up_at = self.give_up_at(since);
+            if now >= give_up_at || self.may_reconnecting_help(index, endpoint, since) {
                 let reason = format!("nothing was received for {} s", (now - since).as_secs());
                 self.disconnect(now, index, connection, EndpointState::Lost(reason));
-            } else if endpoint.stream_count > 0 && !self.is_only_connection(connection) {
+                continue;
+            }
+
+            if endpoint.stream_count > 0 && !self.is_only_connection(connection) {
                 self.move_streams(now, index, |_, _, _| true);
             }
+            if let Some(endpoint) = self.endpoints.get_mut(index) {
+                endpoint.give_up_at = give_up_at;
+            }
         }
+    }
+
+    /// Decides when a silent connection is closed at the latest. A renewal keeps a third of its
+    /// time for a new connection.
+    fn give_up_at(&self, since: Time) -> Time {
+        let renewals = self.requests.values();
+        let renewals = renewals.filter(|open| open.submission.is_urgent());
+        let patience = renewals.map(|open| open.deadline.saturating_sub(since) / 3 * 2);
+        since + patience.fold(SILENCE_MAX, Duration::min)
     }
 
     fn may_reconnecting_help(
@@ -104,11 +120,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     pub(super) fn next_silence_check(&self, now: Time) -> Option<Time> {
-        let silent_since = self.endpoints.iter().filter_map(|e| e.awaited_since);
-        let check_at = |since: Time| match since + SILENCE_TIMEOUT {
-            first if first > now => first,
-            _ => since + SILENCE_MAX,
+        let check_at = |endpoint: &Endpoint<_>| match endpoint.awaited_since? + SILENCE_TIMEOUT {
+            first if first > now => Some(first),
+            first => Some(first.max(endpoint.give_up_at)),
         };
-        silent_since.map(check_at).min()
+        self.endpoints.iter().filter_map(check_at).min()
     }
 }

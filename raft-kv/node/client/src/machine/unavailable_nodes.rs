@@ -8,7 +8,7 @@ use raft_node_protocol::{NodeStatus, ProblemKind, Protocol, Request, RequestErro
 use super::backoff::with_jitter;
 use super::cluster_choice::Choice;
 use super::endpoint::{EndpointIndex, UNAVAILABILITY_MEMORY};
-use super::{Attempt, AttemptPurpose, Extension, Machine, Time};
+use super::{Attempt, AttemptPurpose, Extension, Machine, RequestKey, Time};
 
 /// The longest pause after a full node has turned the client away.
 const FULL_NODE_WAIT: Duration = Duration::from_secs(4);
@@ -25,22 +25,22 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         {
             endpoint.unavailability = Some((self.now, error.clone()));
         }
-        self.back_off_if_full(index, error);
     }
 
-    /// Waits for seconds if a node is full, so that a crowd leaves it to the clients that it serves.
+    /// Retries a request that a full node has refused after some seconds. Others are not delayed,
+    /// because the node may still serve them.
+    pub(super) fn wait_for_room(&mut self, now: Time, key: RequestKey) {
+        let wait = with_jitter(FULL_NODE_WAIT, &mut self.rng);
+        self.retry_at(key, now + wait);
+    }
+
+    /// Waits for seconds if a full node has closed the connection, so that a crowd leaves it to the clients that it serves.
     pub(super) fn back_off_if_full(
         &mut self,
         index: EndpointIndex,
         error: &RequestError<P::Error>,
     ) {
-        let RequestError::NotNow(problem) = error else {
-            return;
-        };
-        if !matches!(
-            problem.kind,
-            ProblemKind::TooManyConnections | ProblemKind::TooManyUserConnections
-        ) {
+        if !is_full(error) {
             return;
         }
 
@@ -83,4 +83,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.start_attempt(now, attempt, request);
         }
     }
+}
+
+/// Whether a node has no room for this client.
+pub(super) fn is_full<E>(error: &RequestError<E>) -> bool {
+    use ProblemKind::{TooManyConnections, TooManyUserConnections};
+
+    matches!(error, RequestError::NotNow(problem)
+        if matches!(problem.kind, TooManyConnections | TooManyUserConnections))
 }

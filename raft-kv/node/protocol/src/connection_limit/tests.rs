@@ -13,11 +13,8 @@ struct Client {
 impl Client {
     fn connect(limit: &Arc<ConnectionLimit>, user: &'static str) -> Self {
         let displaced = Arc::<Notify>::default();
-        let place = limit.admit(user.into(), displaced.clone(), Duration::ZERO);
-        Self {
-            place: place.unwrap(),
-            displaced,
-        }
+        let place = limit.admit(user.into(), displaced.clone());
+        Self { place, displaced }
     }
 
     fn is_served(&self, priority: Priority) -> bool {
@@ -36,13 +33,13 @@ fn connect_many(limit: &Arc<ConnectionLimit>, user: &'static str, count: usize) 
 
 #[test]
 fn a_client_of_a_full_node_waits_until_a_slot_is_free() {
-    let limit = ConnectionLimit::new(2, 2);
+    let limit = ConnectionLimit::new(2, 2, 2);
     let mut admitted = connect_many(&limit, "", 2);
     let late = Client::connect(&limit, "");
 
     let problem = late.place.check(Priority::Ordinary).unwrap_err();
     assert_eq!(limit.problem(), Some(problem));
-    assert!(late.is_served(Priority::Probe) && !late.is_served(Priority::Grant));
+    assert!(late.is_served(Priority::Exempt) && !late.is_served(Priority::Grant));
 
     admitted.pop();
     assert!(late.is_served(Priority::Ordinary));
@@ -51,7 +48,7 @@ fn a_client_of_a_full_node_waits_until_a_slot_is_free() {
 
 #[test]
 fn a_renewal_displaces_the_newest_client_without_a_lease() {
-    let limit = ConnectionLimit::new(3, 2);
+    let limit = ConnectionLimit::new(3, 2, 2);
     let admitted = connect_many(&limit, "", 3);
     assert!(admitted[2].is_served(Priority::Grant));
 
@@ -64,7 +61,7 @@ fn a_renewal_displaces_the_newest_client_without_a_lease() {
 
 #[test]
 fn a_full_node_grants_no_more_leases_to_new_holders_than_it_has_slots() {
-    let limit = ConnectionLimit::new(2, 2);
+    let limit = ConnectionLimit::new(2, 2, 2);
     let admitted = connect_many(&limit, "", 2);
     assert!(admitted[0].is_served(Priority::Grant));
 
@@ -76,7 +73,7 @@ fn a_full_node_grants_no_more_leases_to_new_holders_than_it_has_slots() {
 
 #[test]
 fn a_crowd_displaces_only_other_waiting_clients() {
-    let limit = ConnectionLimit::new(1, 2);
+    let limit = ConnectionLimit::new(1, 2, 2);
     let admitted = Client::connect(&limit, "");
     let operator = Client::connect(&limit, "");
     assert!(operator.is_served(Priority::Operator));
@@ -86,13 +83,39 @@ fn a_crowd_displaces_only_other_waiting_clients() {
     assert!(!admitted.is_displaced() && !operator.is_displaced());
     let displaced: Vec<_> = crowd.iter().map(Client::is_displaced).collect();
     assert_eq!(displaced, [true, true, true, false, false]);
-    let patient = limit.admit("".into(), Arc::default(), Duration::from_hours(1));
-    assert!(patient.is_none());
+}
+
+#[test]
+fn a_refused_client_is_displaced_first_and_one_that_renews_last() {
+    let limit = ConnectionLimit::new(1, 3, 1);
+    let former_holder = Client::connect(&limit, "");
+    assert!(former_holder.is_served(Priority::Grant));
+    let [renewing, quiet, refused] = [(); 3].map(|()| Client::connect(&limit, ""));
+    assert!(renewing.is_served(Priority::Renewal) && renewing.is_served(Priority::Stream));
+    assert!(!refused.is_served(Priority::Grant));
+
+    let _first = Client::connect(&limit, "");
+    assert!(refused.is_displaced() && !quiet.is_displaced());
+
+    let _crowd = connect_many(&limit, "", 5);
+    assert!(quiet.is_displaced() && !renewing.is_displaced());
+}
+
+#[test]
+fn a_user_who_poses_as_many_operators_displaces_only_itself() {
+    let limit = ConnectionLimit::new(0, 10, 2);
+    let backup = Client::connect(&limit, "backup");
+    assert!(backup.is_served(Priority::Operator));
+
+    let eve = connect_many(&limit, "eve", 5);
+    assert!(eve.iter().all(|eve| eve.is_served(Priority::Operator)));
+
+    assert!(!backup.is_displaced() && eve[0].is_displaced());
 }
 
 #[test]
 fn one_user_cannot_take_all_connections() {
-    let limit = ConnectionLimit::new(10, 100);
+    let limit = ConnectionLimit::new(10, 100, 2);
     let web = Client::connect(&limit, "web");
     let eve = connect_many(&limit, "eve", 20);
     let served = eve.iter().filter(|eve| eve.is_served(Priority::Ordinary));

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_net_tcp::advanced::{Carrier, connect_and_wait};
-use raft_net_tcp::{ConnectError, Link, NetworkConfig, Versions};
+use raft_net_tcp::{ConnectError, Link, Versions};
 use raft_node_protocol::forwarding::{CARRIER_HELLO, CARRIER_VERSION};
 use raft_node_protocol::wire;
 use tokio::runtime::Handle;
@@ -21,6 +22,10 @@ use super::{Clients, socket};
 use crate::peers::Dialer;
 use crate::peers::forwarding_routes::PeerRoute;
 use crate::service::Service;
+
+/// A carrier outlasts a stall of a few seconds, but is replaced before a lock with the default TTL
+/// is lost. Its clients cannot notice its silence themselves.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// The result of an attempt to open a carrier, once there is one.
 type Outcome = Option<Result<Arc<Carrier>, ConnectError>>;
@@ -89,10 +94,8 @@ async fn run(
     uses_tls: bool,
     outcome: watch::Sender<Outcome>,
 ) {
-    // There are only a few carriers, so they need not save pings.
-    let ordinary = NetworkConfig::default().client;
-    dialer.config.client.silence_timeout = ordinary.silence_timeout;
-    dialer.config.client.ping_interval = ordinary.ping_interval;
+    dialer.config.client.silence_timeout = SILENCE_TIMEOUT;
+    dialer.config.client.ping_interval = SILENCE_TIMEOUT / 10;
 
     let versions = Versions {
         min: CARRIER_VERSION,

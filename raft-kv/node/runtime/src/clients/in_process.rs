@@ -194,10 +194,17 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
         // A stopping node waits for all holders of `clients`.
         drop(clients);
 
-        let Route::Peer(route) = dialer.routes.find(address)? else {
-            return None;
-        };
-        carriers.open_channel(&dialer, &route, true, hello).await
+        match dialer.routes.find(address) {
+            Some(Route::Peer(route)) => carriers.open_channel(&dialer, &route, true, hello).await,
+            // Wait for Raft's connection, instead of dialing once for each user.
+            None if dialer.routes.is_member(address) => {
+                Some(Err(raft_net_tcp::ConnectError::Tcp {
+                    address: address.to_owned(),
+                    kind: std::io::ErrorKind::NotConnected,
+                }))
+            }
+            Some(Route::ThisNode) | None => None,
+        }
     }
 
     fn try_reserve_socket(&self) -> Option<SocketReservation> {
@@ -211,7 +218,7 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
 
     async fn serve(
         &self,
-        mut requests: mpsc::UnboundedReceiver<(u64, Request<ProtocolOf<S>>)>,
+        mut requests: mpsc::UnboundedReceiver<(u64, Box<Request<ProtocolOf<S>>>)>,
         respond: Box<ResponseCallback<ProtocolOf<S>>>,
     ) {
         // Return if the node has stopped. The reference is weak, so that clients do not keep it
@@ -235,14 +242,15 @@ impl<S: Service> LocalNode<ProtocolOf<S>> for LocalEndpoint<S> {
     }
 }
 
-impl<P: Protocol> RequestSource<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
+impl<P: Protocol> RequestSource<P> for mpsc::UnboundedReceiver<(u64, Box<Request<P>>)> {
     async fn next_requests(&mut self) -> Option<impl Iterator<Item = IncomingRequest<P>>> {
         let mut received = Vec::new();
         if self.recv_many(&mut received, REQUEST_BATCH_MAX).await == 0 {
             return None;
         }
 
-        let to_incoming = |(request_id, request)| {
+        let to_incoming = |(request_id, request): (u64, Box<Request<P>>)| {
+            let request = *request;
             let command = match &request {
                 // Encode the command even without a socket, because the log needs the bytes.
                 Request::Write(command) => wire::encode_command(command),
@@ -261,14 +269,14 @@ impl<P: Protocol> RequestSource<P> for mpsc::UnboundedReceiver<(u64, Request<P>)
 
 /// Delivers responses to the in-process client until their channel closes.
 async fn deliver_responses<P: Protocol>(
-    mut responses: mpsc::UnboundedReceiver<OutgoingResponse<P>>,
+    mut responses: mpsc::UnboundedReceiver<Box<OutgoingResponse<P>>>,
     traffic: &ClientTraffic,
     respond: &ResponseCallback<P>,
 ) {
     let mut batch = Vec::new();
     while responses.recv_many(&mut batch, RESPONSE_BATCH_MAX).await > 0 {
         let now = Instant::now();
-        let count_and_decode = |outgoing: OutgoingResponse<P>| {
+        let count_and_decode = |outgoing: Box<OutgoingResponse<P>>| {
             if let HeldResources::Request(_, Some(start)) = &outgoing.held {
                 traffic.record_response(*start, &outgoing.response, now);
             }

@@ -90,11 +90,11 @@ impl<S: Service> Clients<S> {
             body: Ok(Reply::Addresses(members.clone())),
         };
         // Sending fails only if the connection has ended.
-        let _ = subscriber.response_sender.send(OutgoingResponse {
+        let _ = subscriber.response_sender.send(Box::new(OutgoingResponse {
             request_id: wire::UNSOLICITED_REQUEST_ID,
             response: PreparedResponse::Response(response),
             held: HeldResources::Nothing,
-        });
+        }));
     }
 
     /// Locks the subscribers. The lock is never poisoned, because no holder panics.

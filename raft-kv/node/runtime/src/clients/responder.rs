@@ -10,8 +10,9 @@ use super::metrics::RequestStart;
 use super::quota::Permit;
 use super::response::PreparedResponse;
 
-/// The sending end of a connection's response queue.
-pub type ResponseSender<P> = mpsc::UnboundedSender<OutgoingResponse<P>>;
+/// The sending end of a connection's response queue. Responses are boxed, because even an empty
+/// queue has room for 32 of them.
+pub type ResponseSender<P> = mpsc::UnboundedSender<Box<OutgoingResponse<P>>>;
 
 /// A queued response, which the connection's sending task will encode and send.
 #[derive(Debug)]
@@ -135,11 +136,11 @@ impl<P: Protocol> Responder<P> {
             over_budget_error(response)
         };
 
-        let _ = outgoing.send(OutgoingResponse {
+        let _ = outgoing.send(Box::new(OutgoingResponse {
             request_id,
             response,
             held: HeldResources::Request(permit, start),
-        });
+        }));
     }
 }
 

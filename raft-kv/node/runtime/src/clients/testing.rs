@@ -14,7 +14,7 @@ use super::responder::{OutgoingResponse, Responder, ResponseSender};
 #[derive(Debug)]
 pub struct TestConnection<P: Protocol> {
     pub response_sender: ResponseSender<P>,
-    pub responses: mpsc::UnboundedReceiver<OutgoingResponse<P>>,
+    pub responses: mpsc::UnboundedReceiver<Box<OutgoingResponse<P>>>,
     quota: ConnectionQuota,
 }
 

@@ -53,7 +53,7 @@ async fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
 
     let application = AnyService::application(AnyMachine::new(Machine::<EmptyState>::default()));
     let config = NodeConfig::joining(1, "", "");
-    let limit = raft_node_protocol::connection_limit::ConnectionLimit::new(1, 1);
+    let limit = raft_node_protocol::connection_limit::ConnectionLimit::new(1, 1, 1);
     let (clients, _closer) = Clients::<AnyService>::new(&config, &application.backend, limit);
     let admission = Admission {
         caller: &Caller::default(),

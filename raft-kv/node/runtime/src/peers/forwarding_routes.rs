@@ -66,6 +66,10 @@ impl Routes {
         self.overrides.get(&node.0).map(String::as_str)
     }
 
+    pub(crate) fn is_member(&self, address: &str) -> bool {
+        self.members().contains_key(address)
+    }
+
     /// Returns the route to the member at `address`. `None` if no member has that address, or if
     /// Raft is not connected to the member.
     pub(crate) fn find(&self, address: &str) -> Option<Route> {

@@ -15,11 +15,11 @@ const RESERVED_FILE_DESCRIPTORS: u64 = 200;
 
 /// About how much memory a connection of a client takes, with its buffers for TLS.
 const CONNECTION_BYTES: u64 = 64 << 10;
-/// The limit on each kind of connection that has no slot.
+/// The limit on each kind of connection that is no ordinary client's.
 const OTHER_SOCKETS_MAX: usize = 1024;
 /// The number of those kinds: handshakes, HTTP connections before their first request, those that
-/// are unauthenticated, waiting clients, operators, and members and pages together.
-const OTHER_SOCKET_KINDS: usize = 6;
+/// are unauthenticated, operators, and members and pages together.
+const OTHER_SOCKET_KINDS: usize = 5;
 
 /// Returns the network settings and the limit on clients, for a node whose backend keeps at most
 /// `open_files` files open.
@@ -52,8 +52,11 @@ fn limit_sockets(
     // The listener refuses no client, because only its requests tell whether it must get in.
     net.client.connections_max = sockets;
 
-    let slots = sockets - OTHER_SOCKET_KINDS * others;
-    ConnectionLimit::new(slots.min(to_usize(memory_bytes / CONNECTION_BYTES)), others)
+    // Half of the memory is for the data. A quarter of the clients can only wait, which costs less
+    // than their endless handshakes if they were turned away.
+    let fit_in_memory = to_usize(memory_bytes / 2 / CONNECTION_BYTES);
+    let clients = fit_in_memory.min(sockets - OTHER_SOCKET_KINDS * others);
+    ConnectionLimit::new(clients - clients / 4, clients / 4, others)
 }
 
 /// Returns network settings that fit the Raft timeouts. A silent connection is closed after two
@@ -96,7 +99,8 @@ mod tests {
             let limit = limit_sockets(&mut net, open_files_max, u64::MAX);
             net.validate().unwrap();
             assert!(net.sockets_max as u64 + RESERVED_FILE_DESCRIPTORS <= open_files_max);
-            let clients = limit.slots_max() + 4 * limit.waiting_max() + net.pending_handshakes_max;
+            let with_waiting = limit.slots_max() * 4 / 3;
+            let clients = with_waiting + 3 * limit.operators_max() + net.pending_handshakes_max;
             assert!(clients + 64 < net.sockets_max);
         }
     }
@@ -108,7 +112,7 @@ mod tests {
             limit_sockets(&mut net, open_files_max, memory_bytes).slots_max()
         };
 
-        assert_eq!(slots(65_536, 16 << 30), 59_192);
-        assert_eq!(slots(1 << 20, 1 << 30), 16_384);
+        assert_eq!(slots(65_536, 16 << 30), 45_162);
+        assert_eq!(slots(1 << 20, 1 << 30), 6_144);
     }
 }

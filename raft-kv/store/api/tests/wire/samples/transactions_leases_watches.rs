@@ -299,6 +299,12 @@ pub(super) fn lease_requests() -> Vec<Sample> {
 }
 
 pub(super) fn watches() -> Vec<Sample> {
+    let mut samples = watch_requests();
+    samples.extend(watch_replies());
+    samples
+}
+
+fn watch_requests() -> Vec<Sample> {
     let watch = |name, keys, golden| {
         let watch = Watch {
             keys,
@@ -311,17 +317,6 @@ pub(super) fn watches() -> Vec<Sample> {
             golden,
         )
     };
-    let watch_reply =
-        |name, reply, golden| (name, respond(Ok(Reply::App(KvReply::Watch(reply)))), golden);
-    let events = vec![
-        Event::Put {
-            kv: key_value("k", "new"),
-            previous: Some(key_value("k", "old")),
-        },
-        Event::Deleted {
-            previous: key_value("p", "gone"),
-        },
-    ];
     vec![
         watch(
             "watch keys",
@@ -353,6 +348,22 @@ pub(super) fn watches() -> Vec<Sample> {
             })),
             "010201 05 ac02ad02",
         ),
+    ]
+}
+
+fn watch_replies() -> Vec<Sample> {
+    let watch_reply =
+        |name, reply, golden| (name, respond(Ok(Reply::App(KvReply::Watch(reply)))), golden);
+    let events = vec![
+        Event::Put {
+            kv: key_value("k", "new"),
+            previous: Some(key_value("k", "old")),
+        },
+        Event::Deleted {
+            previous: key_value("p", "gone"),
+        },
+    ];
+    vec![
         watch_reply(
             "changes",
             WatchReply::Changes {
