@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 350
     container:
       # The counts are comparable only with the compiler that their file names.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The soak test reads the memory of its nodes.
       options: --privileged
     steps:

@@ -19,7 +19,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     # The binaries need the glibc of this system, or a newer one.
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     steps:
       - uses: actions/checkout@v4
       # The checkout belongs to a user outside of the container, which git refuses otherwise.

@@ -1,7 +1,9 @@
 //! Tests the serde encodings of the core's types, and the text form of a member id.
 
+use std::convert::Infallible;
+
 use bytes::Bytes;
-use postcard::{from_bytes, to_stdvec};
+use postcard::{from_bytes, to_vec};
 use proptest::prelude::*;
 use raft_core::health::{CpuWait, Delays, SlowLeader, Stalls};
 use raft_core::*;
@@ -140,7 +142,7 @@ fn messages() -> Vec<Message> {
 /// postcard pins the order and the types of the fields, and JSON pins their names.
 fn encodings(value: &impl serde::Serialize) -> String {
     let json = serde_json::to_string(value).unwrap();
-    format!("{json}\n{:?}\n", to_stdvec(value).unwrap())
+    format!("{json}\n{:?}\n", to_vec(value).unwrap())
 }
 
 /// Applications store and send these bytes. Only append to `encodings.txt`, and change no line.
@@ -174,7 +176,7 @@ fn the_encoding_is_stable() {
 
 #[test]
 fn golden_encodings_include_the_last_message_variant() {
-    let newest = to_stdvec(messages().last().unwrap()).unwrap()[0];
+    let newest = to_vec(messages().last().unwrap()).unwrap()[0];
     let mut next = [0; 64];
     next[0] = newest + 1;
 
@@ -184,7 +186,7 @@ fn golden_encodings_include_the_last_message_variant() {
 #[test]
 fn decoding_rejects_an_invalid_membership() {
     for voters in [vec![], vec![NodeId(1), NodeId(1)], vec![NodeId(4)]] {
-        let bytes = to_stdvec(&MembershipParts {
+        let bytes = to_vec(&MembershipParts {
             voters,
             ..joint_membership_parts()
         })
@@ -203,17 +205,19 @@ fn command_is_encoded_as_one_byte_string() {
 
     impl postcard::ser_flavors::Flavor for CountWrites {
         type Output = usize;
+        type PushError = Infallible;
+        type FinalizeError = Infallible;
 
-        fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
             self.try_extend(&[byte])
         }
 
-        fn try_extend(&mut self, _: &[u8]) -> postcard::Result<()> {
+        fn try_extend(&mut self, _: &[u8]) -> Result<(), Infallible> {
             self.0 += 1;
             Ok(())
         }
 
-        fn finalize(self) -> postcard::Result<usize> {
+        fn finalize(self) -> Result<usize, Infallible> {
             Ok(self.0)
         }
     }
@@ -227,7 +231,7 @@ fn command_is_encoded_as_one_byte_string() {
 
 #[test]
 fn decoding_rejects_a_huge_length_without_allocating() {
-    let mut bytes = to_stdvec(&u64::MAX).unwrap();
+    let mut bytes = to_vec(&u64::MAX).unwrap();
     bytes.extend([1, 1, 0]);
 
     assert!(from_bytes::<Entries>(&bytes).is_err());
@@ -259,7 +263,7 @@ proptest! {
         for input in attack::decode(&bytes) {
             let Input::ReceiveFromMember(_, _, message) = input else { continue };
 
-            match from_bytes::<Message>(&to_stdvec(&message).unwrap()) {
+            match from_bytes::<Message>(&to_vec(&message).unwrap()) {
                 Ok(decoded) => prop_assert_eq!(decoded, message),
                 // The attacker also sends memberships without voters.
                 Err(_) => prop_assert!(has_invalid_membership(&message)),
@@ -271,7 +275,7 @@ proptest! {
     fn corrupt_envelope_bytes_cause_no_panic(
         changes in prop::collection::vec(any::<(usize, u8)>(), 1..4),
     ) {
-        let mut bytes = to_stdvec(&append()).unwrap();
+        let mut bytes = to_vec(&append()).unwrap();
         for (at, byte) in changes {
             let at = at % bytes.len();
             bytes[at] = byte;

@@ -101,7 +101,7 @@ async fn delaying_proxy(cluster: &FakeCluster, delay: fn(usize) -> Duration) -> 
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = proxy.local_addr().unwrap().to_string();
     tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..usize::MAX {
             let (mut near, _) = proxy.accept().await.unwrap();
             let node = node.clone();
             tokio::spawn(async move {

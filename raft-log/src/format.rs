@@ -411,8 +411,8 @@ impl BatchEncoder<'_> {
 
         let mut header = [0u8; RECORD_HEADER_BYTES];
         let (crcs, covered) = header.split_at_mut(CRC_COVERED_BYTES.start);
-        for (slot, word) in covered.chunks_exact_mut(8).zip(words) {
-            slot.copy_from_slice(&word.to_le_bytes());
+        for (slot, word) in covered.as_chunks_mut().0.iter_mut().zip(words) {
+            *slot = word.to_le_bytes();
         }
 
         // The header contains the checksum of the previous record, so this one covers it too.

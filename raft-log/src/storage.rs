@@ -38,7 +38,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use postcard::{from_bytes, to_stdvec};
+use postcard::{from_bytes, to_vec};
 use raft_core::{
     Entry, FetchJob, HardState, Identity, Incarnation, LogId, Membership, Payload, PersistJob,
     RecoverError, Recovered, Snapshot, Storage,
@@ -150,7 +150,7 @@ impl LogStorage {
     }
 
     fn metadata(&self) -> Bytes {
-        let encoded = to_stdvec(&(self.identity, self.hard_state)).expect(ALWAYS_ENCODABLE);
+        let encoded = to_vec(&(self.identity, self.hard_state)).expect(ALWAYS_ENCODABLE);
         [MAGIC, &encoded].concat().into()
     }
 
@@ -166,7 +166,7 @@ impl LogStorage {
     }
 }
 
-fn unknown_format(part: &'static str) -> impl Fn(postcard::Error) -> StorageError {
+fn unknown_format<E>(part: &'static str) -> impl Fn(E) -> StorageError {
     move |_| StorageError::UnknownFormat(part)
 }
 
@@ -248,7 +248,7 @@ impl Storage for LogStorage {
                 index: entry.id.index.0,
                 term: entry.id.term.0,
                 kind: 0,
-                payload: to_stdvec(entry).expect(ALWAYS_ENCODABLE).into(),
+                payload: to_vec(entry).expect(ALWAYS_ENCODABLE).into(),
             });
         }
 
@@ -268,7 +268,7 @@ impl Storage for LogStorage {
 
     fn save_snapshot(&mut self, snapshot: &Snapshot, state: &[u8]) -> Result<()> {
         let LogId { index, term } = snapshot.last;
-        let metadata = to_stdvec(snapshot).expect(ALWAYS_ENCODABLE);
+        let metadata = to_vec(snapshot).expect(ALWAYS_ENCODABLE);
         match self.log.snapshots().save(index.0, term.0, &metadata, state) {
             // Ignore a superseded snapshot, because one from the leader may arrive after a newer
             // one.

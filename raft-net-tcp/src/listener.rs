@@ -390,7 +390,7 @@ async fn accept_loop(
     accepted_connections: mpsc::Sender<AcceptedConnection>,
     mut source: ConnectionSource,
 ) {
-    for id in 0.. {
+    for id in 0..u64::MAX {
         let (socket, remote) = source.next_connection().await;
         let Ok(permit) = acceptor.socket_permits.clone().try_acquire_owned() else {
             // Dropping the connection closes it.

@@ -24,7 +24,7 @@ pub(crate) fn output_folder(name: &str) -> Result<PathBuf> {
 /// Fails if Go is missing. If it is too old, Go says so itself when it reads a module.
 pub(crate) fn ensure_installed() -> Result<()> {
     let output = Command::new("go").arg("version").output();
-    output.context("cannot run `go`; install Go 1.26 or later from https://go.dev")?;
+    output.context("cannot run `go`; install Go 1.27 or later from https://go.dev")?;
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use postcard::{from_bytes, to_stdvec};
+use postcard::{from_bytes, to_vec};
 use raft_core::*;
 use raft_log::storage::LogStorage;
 use raft_net_tcp::{Inbox, Incoming};
@@ -193,7 +193,7 @@ impl Node {
             ("remove", member) => self.change(ChangeStep::Remove(member.parse()?)),
             _ => {
                 let amount: u64 = text.parse().map_err(|_| REQUESTS)?;
-                let ids = self.raft.propose(vec![to_stdvec(&amount)?.into()])?;
+                let ids = self.raft.propose(vec![to_vec(&amount)?.into()])?;
                 Ok(Awaited::Apply(ids.first.entry))
             }
         }
@@ -230,7 +230,7 @@ impl Node {
 
         // The file must be durable before the next effect, which may record it.
         if let Some((snapshot, total)) = snapshot {
-            self.storage.save_snapshot(&snapshot, &to_stdvec(&total)?)?;
+            self.storage.save_snapshot(&snapshot, &to_vec(&total)?)?;
         }
         Ok(())
     }
@@ -257,7 +257,7 @@ impl Node {
 
             Effect::TakeSnapshot(snapshot) => {
                 self.storage
-                    .save_snapshot(&snapshot, &to_stdvec(&self.total)?)?;
+                    .save_snapshot(&snapshot, &to_vec(&self.total)?)?;
                 self.raft.snapshot_taken(snapshot.last)?;
             }
             Effect::SendSnapshot(envelope) => {

@@ -77,7 +77,7 @@ impl Network {
             }
         };
 
-        let body = postcard::to_stdvec(&(envelope, total))?;
+        let body = postcard::to_vec(&(envelope, total))?;
         if envelope.message.is_bulk() {
             Ok(peer.try_send_bulk(ENVELOPE, 0, body).is_ok())
         } else {

@@ -445,7 +445,7 @@ async fn a_node_that_has_seen_a_fork_does_not_start_again() {
             commit: Index(2),
         },
     };
-    let body = postcard::to_stdvec(&(envelope, None::<u64>)).unwrap();
+    let body = postcard::to_vec(&(envelope, None::<u64>)).unwrap();
     let client = Client::connect(&cluster.nodes[&1].address, &DIAL)
         .await
         .unwrap();

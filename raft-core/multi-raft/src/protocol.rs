@@ -91,7 +91,7 @@ impl Response {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("postcard supports all these types")
+    postcard::to_vec(value).expect("postcard supports all these types")
 }
 
 /// The identity that a host sends in the handshake. A client has the id 0.

@@ -1,7 +1,7 @@
 // Pins the versions of etcd and of its client. The benchmark builds both from here.
 module etcd-load
 
-go 1.26.0
+go 1.27.0
 
 tool go.etcd.io/etcd/server/v3
 

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 
 const SOURCES: &str = env!("CARGO_MANIFEST_DIR");
-const GO_HINT: &str = "install Go 1.26 or newer from https://go.dev/dl/";
+const GO_HINT: &str = "install Go 1.27 or newer from https://go.dev/dl/";
 const C_HINT: &str = "install a C compiler, such as the Debian package gcc";
 
 /// The paths of the programs.

@@ -150,7 +150,7 @@ fn in_session(body: &Bytes, session: SessionId, sequence: u64) -> Option<Bytes> 
     let Ok(((1.., 1.., _), rest)) = postcard::take_from_bytes::<(u64, u64, u64)>(rest) else {
         return None;
     };
-    let numbers = postcard::to_stdvec(&[session, sequence, 1]).unwrap();
+    let numbers = postcard::to_vec(&[session, sequence, 1]).unwrap();
     Some([head, &numbers, rest].concat().into())
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn repair_hash(payload: &[u8]) -> Option<Vec<u8>> {
         .word(sum.value())
         .finish();
 
-    let head = postcard::to_stdvec(&head).unwrap();
+    let head = postcard::to_vec(&head).unwrap();
     Some([before, &(head.len() as u32).to_le_bytes(), &head, after].concat())
 }
 

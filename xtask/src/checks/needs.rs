@@ -256,7 +256,7 @@ fn succeeds(script: &str) -> bool {
 }
 
 /// Notes for the summary that a check does not run, and what would let it run.
-pub(crate) fn record_skipped(what: &str, advice: &str) {
+fn record_skipped(what: &str, advice: &str) {
     push_skipped(SkippedCheck {
         what: what.to_owned(),
         advice: advice.to_owned(),

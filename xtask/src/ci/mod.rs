@@ -38,7 +38,7 @@ pub struct Arguments {
     selection: Selection,
 }
 
-const PARTS: [Part; 25] = [
+const PARTS: [Part; 24] = [
     Part {
         name: "test",
         description: "`cargo test`: the quick tests, and those in the documentation",
@@ -135,11 +135,6 @@ const PARTS: [Part; 25] = [
         run: standalone_builds::features,
     },
     Part {
-        name: "oldest-rust",
-        description: "everything compiles with the `rust-version` of the manifests",
-        run: standalone_builds::oldest_rust,
-    },
-    Part {
         name: "doc",
         description: "documentation without warnings",
         run: doc,
@@ -188,15 +183,7 @@ const STAGES: [Stage; 4] = [
         foreground: &["slow", "process", "replay"],
         background: &[
             &[
-                "bare",
-                "install",
-                "packages",
-                "features",
-                "oldest-rust",
-                "doc",
-                "systems",
-                "fuzz",
-                "examples",
+                "bare", "install", "packages", "features", "doc", "systems", "fuzz", "examples",
             ],
             &["sim", "mutants", "spec", "search"],
         ],

@@ -49,14 +49,14 @@ fn failed_or_crashed_part_does_not_stop_the_other_parts() {
 
 #[test]
 fn check_that_cannot_run_is_never_reported_as_ok() {
-    let cargo = r#"echo '{"packages": []}'"#;
+    let cargo = "exit 0";
 
-    let by_hand = ci("oldest-rust", cargo, &[]);
-    assert_eq!(by_hand.result("oldest-rust"), "incomplete");
-    assert!(by_hand.printed.contains("rustup toolchain install"));
+    let by_hand = ci("spec", cargo, &[]);
+    assert_eq!(by_hand.result("spec"), "incomplete");
+    assert!(by_hand.printed.contains("default-jre-headless"));
 
-    let unattended = ci("oldest-rust", cargo, &[("CI", "true")]);
-    assert_eq!(unattended.result("oldest-rust"), "FAILED");
+    let unattended = ci("spec", cargo, &[("CI", "true")]);
+    assert_eq!(unattended.result("spec"), "FAILED");
     assert!(!unattended.has_passed);
 }
 

@@ -64,7 +64,7 @@ pub(crate) fn write_backup_state(
     let files = image
         .with(Image::file_list)
         .ok_or_else(database_closed_error)??;
-    let list = postcard::to_allocvec(&files).map_err(io::Error::other)?;
+    let list = postcard::to_vec(&files).map_err(io::Error::other)?;
 
     write_state_header(at, toolkit_version, BACKUP_TAG, out)?;
     out.write_all(&(list.len() as u32).to_le_bytes())?;
@@ -263,7 +263,7 @@ mod tests {
         };
         assert!(rejection(u32::MAX as usize, &[]).contains("too long"));
 
-        let outside = postcard::to_allocvec(&vec![file_entry("../lock", 1)]).unwrap();
+        let outside = postcard::to_vec(&vec![file_entry("../lock", 1)]).unwrap();
         assert!(rejection(outside.len(), &outside).contains("../lock"));
     }
 }

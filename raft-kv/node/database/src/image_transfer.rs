@@ -42,7 +42,7 @@ pub(crate) enum ObjectName {
 
 impl ObjectName {
     pub(crate) fn encode(self) -> Bytes {
-        let name = postcard::to_extend(&self, vec![OBJECT_NAME_PREFIX]);
+        let name = postcard::serialize_with_flavor(&self, vec![OBJECT_NAME_PREFIX]);
         name.expect("encoding into a vector cannot fail").into()
     }
 
@@ -77,7 +77,7 @@ pub(crate) struct Offer {
 
 impl OfferResponse {
     pub(crate) fn encode(self) -> Vec<u8> {
-        postcard::to_allocvec(&self).expect("encoding into a vector cannot fail")
+        postcard::to_vec(&self).expect("encoding into a vector cannot fail")
     }
 
     /// Decodes a response. Returns `None` if it is malformed, or exceeds the limits of an image.

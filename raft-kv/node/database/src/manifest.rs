@@ -128,7 +128,7 @@ impl Manifest {
             .with(Image::file_list)
             .ok_or_else(database_closed_error)??;
         let block_bytes = choose_block_bytes(&files) as usize;
-        let mut encoded = postcard::to_allocvec(&files).map_err(io::Error::other)?;
+        let mut encoded = postcard::to_vec(&files).map_err(io::Error::other)?;
 
         let mut chunk = Vec::new();
         for (file, entry) in files.iter().enumerate() {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     fn decode_list(files: &[FileEntry]) -> io::Result<Manifest> {
-        Manifest::decode(postcard::to_allocvec(files).unwrap().into())
+        Manifest::decode(postcard::to_vec(files).unwrap().into())
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod tests {
         assert!(validate_file_list(&many).is_err());
 
         // No memory is reserved for the files that a list only announces.
-        let announced = postcard::to_allocvec(&(u64::MAX >> 1)).unwrap();
+        let announced = postcard::to_vec(&(u64::MAX >> 1)).unwrap();
         assert!(Manifest::decode(announced.into()).is_err());
     }
 

@@ -69,7 +69,7 @@ impl Object {
     /// Encodes the object's name for a fetch request.
     #[must_use]
     pub fn name(self) -> Bytes {
-        let name = postcard::to_extend(&self, Vec::new());
+        let name = postcard::to_vec(&self);
         name.expect("encoding into a Vec cannot fail").into()
     }
 

@@ -134,7 +134,7 @@ impl Database for ChainDatabase {
             .into_iter()
             .map(|Record { key, value }| (key, value));
         let changes: Changes = changes.collect();
-        let transaction = postcard::to_allocvec(&(hash, &changes)).map_err(io::Error::other)?;
+        let transaction = postcard::to_vec(&(hash, &changes)).map_err(io::Error::other)?;
         self.journal.append(&transaction)?;
 
         self.update(hash, changes);

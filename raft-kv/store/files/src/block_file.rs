@@ -141,8 +141,7 @@ impl<'a> BlockWriter<'a> {
 
     /// Encodes a value, and appends it to the unfinished block.
     pub(super) fn append_encoded(&mut self, value: &impl Serialize) -> io::Result<()> {
-        let added = postcard::to_io(value, &mut self.buffer);
-        added.map(drop).map_err(io::Error::other)
+        postcard::to_extend(value, &mut self.buffer).map_err(io::Error::other)
     }
 
     /// The length of the unfinished block.

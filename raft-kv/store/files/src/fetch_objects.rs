@@ -42,8 +42,8 @@ impl StoreObject {
     #[must_use]
     pub fn name(self) -> Bytes {
         let name = match self {
-            Self::Items { includes_memory } => postcard::to_stdvec(&(ITEMS_TAG, includes_memory)),
-            Self::History { compacted } => postcard::to_stdvec(&(HISTORY_TAG, compacted)),
+            Self::Items { includes_memory } => postcard::to_vec(&(ITEMS_TAG, includes_memory)),
+            Self::History { compacted } => postcard::to_vec(&(HISTORY_TAG, compacted)),
         };
         name.expect("memory takes every name").into()
     }

@@ -6,11 +6,13 @@
 //! The number of list elements in a message and the nesting of lists are limited.
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
 use postcard::ser_flavors::Flavor;
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
 
@@ -48,7 +50,7 @@ pub fn pack<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<Bytes> {
 /// # Panics
 /// Never, as [`pack`].
 pub fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<u8> {
-    let packed = postcard::to_extend(value, out).expect("memory takes every message");
+    let packed = postcard::serialize_with_flavor(value, out).expect("memory takes every message");
     // Any long byte string was copied, so release the reference to it.
     BYTES_TO_SHARE.take();
     packed
@@ -128,9 +130,12 @@ pub(super) fn with_message_context<T>(
     decoded
 }
 
-pub(super) fn to_decode_error(what: &'static str, error: &postcard::Error) -> DecodeError {
+pub(super) fn to_decode_error(
+    what: &'static str,
+    error: &DeserializerError<UnexpectedEnd, Infallible>,
+) -> DecodeError {
     match error {
-        postcard::Error::DeserializeUnexpectedEnd => DecodeError::Truncated { what },
+        DeserializerError::Decode(postcard::DecodeError::Pop(_)) => DecodeError::Truncated { what },
         _ => DecodeError::Malformed {
             what,
             detail: "a field has the wrong type, or exceeds its limit",
@@ -140,13 +145,15 @@ pub(super) fn to_decode_error(what: &'static str, error: &postcard::Error) -> De
 
 impl Flavor for Chunks {
     type Output = Vec<Bytes>;
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.extend(&[byte]);
         Ok(())
     }
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         // Only the byte string that `shared::serialize` has announced is shared. All others are
         // copied.
         if bytes.len() >= ZERO_COPY_BYTES_MIN
@@ -160,7 +167,7 @@ impl Flavor for Chunks {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<Vec<Bytes>> {
+    fn finalize(self) -> Result<Vec<Bytes>, Infallible> {
         Ok(self.finish())
     }
 }

@@ -284,7 +284,8 @@ pub(super) fn write<'a>(
             Value::Inline(&small)
         };
 
-        postcard::to_io(&Record::from_item(item, value), &mut records).map_err(io::Error::other)?;
+        postcard::to_extend(&Record::from_item(item, value), &mut records)
+            .map_err(io::Error::other)?;
         group_bytes += item_bytes(item);
 
         if records.len() >= block_bytes || group_bytes >= group_bytes_max || count == items.len() {
@@ -335,7 +336,7 @@ mod tests {
                 length,
                 hash: 0,
             };
-            let content = postcard::to_stdvec(&Record::from_item(&item, value)).unwrap();
+            let content = postcard::to_vec(&Record::from_item(&item, value)).unwrap();
 
             let decoded = file.decode_records(BlockLocation::with_content(0, 0), &content, |_| {});
 

@@ -111,7 +111,7 @@ fn encode_item(item: &Item, out: &mut Vec<u8>) -> bool {
     let Ok(value) = item.read_value() else {
         return false;
     };
-    postcard::to_io(&Record::from_item(item, Value::Inline(&value)), out).is_ok()
+    postcard::to_extend(&Record::from_item(item, Value::Inline(&value)), out).is_ok()
 }
 
 /// Decodes the item in a fetched block. None if the content is invalid, or does not match the

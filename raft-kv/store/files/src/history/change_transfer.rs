@@ -113,7 +113,7 @@ impl<'a> ChangeReader<'a> {
         // Strip the previous key-value at the compacted revision. A file still has it, unless its
         // writer knew of the compaction.
         if position.revision == self.compacted {
-            return postcard::to_io(&record.without_previous_value(), out).is_ok();
+            return postcard::to_extend(&record.without_previous_value(), out).is_ok();
         }
         if record.lacks_previous_value() {
             return false;
