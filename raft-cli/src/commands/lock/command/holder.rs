@@ -267,16 +267,17 @@ impl LockHolder {
             return;
         }
 
-        let id = i32::try_from(self.watchdog.id())
-            .ok()
-            .and_then(Pid::from_raw);
         // The id still belongs to the watchdog, because nobody has waited for it.
-        if let Some(id) = id {
+        if let Some(id) = self.watchdog_id() {
             let _ = kill_process(id, Signal::CONT);
         }
         if now >= self.lock_expiry.plus(WATCHDOG_TIMEOUT) {
             let _ = self.watchdog.kill();
         }
+    }
+
+    fn watchdog_id(&self) -> Option<Pid> {
+        Pid::from_raw(self.watchdog.id().try_into().ok()?)
     }
 
     /// Sends a message to the watchdog without blocking. If the socket is full, the message is
@@ -291,7 +292,12 @@ impl LockHolder {
             .watchdog
             .wait()
             .is_ok_and(|status| status.signal().is_some());
-        let Some(group) = self.group else {
+        // A killed watchdog may have started the command without reporting its group. Linux lists
+        // all descendants anyway, so the watchdog's own group can stand in.
+        let stand_in = self
+            .watchdog_id()
+            .filter(|_| was_killed && cfg!(target_os = "linux"));
+        let Some(group) = self.group.or(stand_in) else {
             // Compute the SIGTERM deadline, after which the watchdog would not have started the
             // command.
             let terminate = signal_deadlines(Some(self.lock_expiry), self.ttl).terminate;
