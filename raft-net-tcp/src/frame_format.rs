@@ -38,7 +38,7 @@
 //! |---|---|
 //! | `r` | frames |
 //! | `A` to `Z` | HTTP |
-//! | `0x16` | TLS 1.3. Inside it, ALPN decides: "raft-kv/1" is for frames, everything else is HTTP |
+//! | `0x16` | TLS. Inside it, ALPN decides: "raft-kv/1" is for frames, everything else is HTTP |
 //!
 //! A node with certificates rejects the first two, and a node without certificates rejects the
 //! last. Both say so in words: in a CLOSE frame, which a dialer with TLS recognizes by its first

@@ -271,7 +271,7 @@ async fn certificate_of_a_removed_ca_is_rejected_for_frames_and_https() {
     served.await.unwrap();
 }
 
-/// Sends a request over HTTPS as other HTTP clients do: without our name in ALPN.
+/// Sends a request over HTTPS as old HTTP clients do: with TLS 1.2, and without ALPN.
 async fn https_get(listener: &Listener, dir: &Path) -> io::Result<String> {
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -285,7 +285,7 @@ async fn https_get(listener: &Listener, dir: &Path) -> io::Result<String> {
     #[expect(deprecated, reason = "as in the crate")]
     let provider = rustls::crypto::ring::default_provider();
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(&[&rustls::version::TLS12])
         .unwrap()
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)
@@ -470,6 +470,15 @@ async fn reload_keeps_the_old_certificates_if_the_new_files_are_invalid() {
     let error = tls.reload().unwrap_err().to_string();
     assert!(error.contains("no CA in ca.crt has signed"), "{error}");
     replace(&dir.join("ca.crt"), &ca.pem());
+    // It comes from a template for clients.
+    let names = ["1.node.raft-kv.internal", "node.raft-kv.internal"];
+    ca.issue(
+        "node-1",
+        &names,
+        &[rcgen::ExtendedKeyUsagePurpose::ClientAuth],
+    );
+    let error = tls.reload().unwrap_err().to_string();
+    assert!(error.contains("a node also serverAuth"), "{error}");
     // It is that of another node, or missing.
     let other = ca.node(2);
     fs::copy(other.join("tls.crt"), dir.join("tls.crt")).unwrap();

@@ -635,12 +635,6 @@ async fn from_etcd_authenticates_over_tls() {
         let printed = copy(variables);
         assert!(printed.contains(expected), "{printed}");
     }
-
-    // The binary supports TLS 1.2, but only for migrations from and to etcd.
-    let mut old = hermetic_command("curl");
-    old.args(["--insecure", "--tls-max", "1.2"]);
-    let output = block_in_place(|| old.arg(&curl.url).output().unwrap());
-    assert_eq!(output.status.code(), Some(35), "{output:?}");
 }
 
 /// The nodes still accept connections without TLS. etcd's clients could act for the node there.

@@ -5,20 +5,22 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
+use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::certificate::{CertificateInfo, chain_with_issuers};
 use super::chain_length_limit::ChainLengthLimit;
 use super::errors::{TlsError, explain_certificate};
 use crate::platform;
+use crate::transport::ANY_NODE;
 
 /// The name of this crate's protocol in ALPN.
 pub(super) const ALPN_PROTOCOL: &str = "raft-kv/1";
@@ -35,6 +37,7 @@ pub(super) struct CertificateSet {
     pub(super) fingerprints: FileFingerprints,
     pub(super) authorities: Vec<CertificateDer<'static>>,
     pub(super) client_config: Arc<ClientConfig>,
+    server_verifier: Arc<dyn ServerCertVerifier>,
     pub(super) own: Option<OwnCertificate>,
     /// The certificates that this side presents, and their CA. `ca.crt` may have other CAs too.
     pub(super) chain_in_use: Vec<CertificateInfo>,
@@ -98,12 +101,13 @@ impl CertificateSet {
         let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(|error| TlsError::new(&path, error))?;
+        let server_verifier = Arc::new(ChainLengthLimit(verifier));
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| TlsError::new(dir, error))?
             // rustls calls every custom verifier dangerous. This one wraps the standard verifier.
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ChainLengthLimit(verifier)));
+            .with_custom_certificate_verifier(server_verifier.clone());
 
         let (mut client, own) = match read_chain_and_key(dir)? {
             // Without certificate files, connect without client authentication, as a client with a
@@ -132,9 +136,20 @@ impl CertificateSet {
             fingerprints,
             authorities,
             client_config: Arc::new(client),
+            server_verifier,
             own,
             chain_in_use,
         })
+    }
+
+    /// Why dialers would reject this side's certificate as that of a node, if they would.
+    pub(super) fn rejection_reason_as_server(&self) -> Option<String> {
+        let (certificate, intermediates) = self.own.as_ref()?.chain.split_first()?;
+        let name = ServerName::try_from(ANY_NODE).ok()?;
+        let verifier = &self.server_verifier;
+        let verified =
+            verifier.verify_server_cert(certificate, intermediates, &name, &[], UnixTime::now());
+        verified.err().map(explain_rejection)
     }
 }
 
@@ -162,8 +177,15 @@ impl OwnCertificate {
             return Err(TlsError::new(path, reason));
         }
 
+        // Many HTTP clients and load balancers lack TLS 1.3. For TLS 1.2, rustls has only suites with
+        // forward secrecy and authenticated encryption.
+        let versions = if http.is_empty() {
+            &[&TLS13][..]
+        } else {
+            &[&TLS13, &TLS12]
+        };
         let mut server = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&TLS13])
+            .with_protocol_versions(versions)
             .map_err(|error| TlsError::new(path, error))?
             .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain.to_vec(), key.clone_key())
@@ -198,13 +220,15 @@ fn rejection_reason(
     now: UnixTime,
 ) -> Option<String> {
     let (certificate, intermediates) = chain.split_first()?;
-    let error = verifier
-        .verify_client_cert(certificate, intermediates, now)
-        .err()?;
-    Some(match error {
+    let verified = verifier.verify_client_cert(certificate, intermediates, now);
+    verified.err().map(explain_rejection)
+}
+
+fn explain_rejection(error: rustls::Error) -> String {
+    match error {
         rustls::Error::InvalidCertificate(error) => explain_certificate(&error, "the certificate"),
         other => other.to_string(),
-    })
+    }
 }
 
 /// Builds the error for a certificate and key that rustls cannot use.

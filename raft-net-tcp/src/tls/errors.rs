@@ -91,6 +91,17 @@ pub(super) fn explain_certificate(error: &CertificateError, certificate: &str) -
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             format!("{certificate} is not valid yet; check the clocks")
         }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            format!(
+                "{certificate} lacks an extended key usage; a user needs clientAuth, and a node also serverAuth"
+            )
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            format!(
+                "{certificate} or its CA is signed with an unsupported algorithm; use RSA with SHA-2, Ed25519, or P-256 or P-384 with SHA-256 or SHA-384"
+            )
+        }
         CertificateError::ApplicationVerificationFailure => {
             format!(
                 "there are more than {INTERMEDIATES_MAX} certificates between {certificate} and its CA"

@@ -279,12 +279,14 @@ impl TlsRole {
         // This `Certificate` is only for the check below, so it needs no CA removals.
         let own = certificate_from_der(&own.certificate, watch::channel(0).1);
         // A dialer that does not know the id asks for `ANY_NODE`, so both names are required.
-        if own.is_node(*id) && own.is_any_node() {
-            Ok(set)
-        } else {
-            Err(certificate_error(format!(
-                "this certificate is for {own}, not for node {id}"
-            )))
+        if !(own.is_node(*id) && own.is_any_node()) {
+            let reason = format!("this certificate is for {own}, not for node {id}");
+            return Err(certificate_error(reason));
+        }
+
+        match set.rejection_reason_as_server() {
+            Some(reason) => Err(certificate_error(reason)),
+            None => Ok(set),
         }
     }
 }

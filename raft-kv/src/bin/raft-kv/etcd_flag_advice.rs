@@ -72,7 +72,7 @@ const ADVICE: &[(&str, &str)] = &[
         "client-crl-file peer-crl-file",
     ),
     (
-        "none is needed, because --tls-dir always means TLS 1.3",
+        "none is needed, because --tls-dir allows only TLS 1.3, and the safe suites of TLS 1.2",
         "cipher-suites tls-min-version tls-max-version",
     ),
     (
