@@ -3,8 +3,8 @@
 #   docker build --tag raft-kv .
 
 # The runtime image needs libgcc, and a glibc that is at least as new as in the build image.
-ARG BUILD_IMAGE=docker.io/library/rust:1-bookworm
-ARG RUNTIME_IMAGE=gcr.io/distroless/cc-debian12
+ARG BUILD_IMAGE=docker.io/library/rust:1-trixie
+ARG RUNTIME_IMAGE=gcr.io/distroless/cc-debian13
 
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /source

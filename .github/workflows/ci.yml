@@ -22,7 +22,7 @@ jobs:
       # The tests create network namespaces, and install packages on a copy of the system.
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       # The checkout belongs to a user outside of the container, which git refuses otherwise.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
@@ -37,7 +37,7 @@ jobs:
     runs-on: ${{ matrix.system }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: rustup update stable --no-self-update
       - name: Break a cluster of three
         run: cargo xtask cluster --script xtask/src/portability/faults.txt

@@ -19,13 +19,13 @@ jobs:
       # The soak test reads the memory of its nodes.
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           # Two parts need the commit of the previous release.
           fetch-depth: 0
       # The checkout belongs to a user outside of the container, which git refuses otherwise.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v6
         with:
           go-version: stable
           cache: false
@@ -43,7 +43,7 @@ jobs:
     timeout-minutes: 240
     container: rust:1-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: cargo xtask fuzz --seconds 600
 
   portability:
@@ -51,7 +51,7 @@ jobs:
     timeout-minutes: 60
     container: rust:1-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
           wine wine64 gcc-mingw-w64-x86-64-win32 qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
@@ -74,7 +74,7 @@ jobs:
       # Some environments create namespaces.
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y --no-install-recommends iproute2
       # Some environments have no network.
@@ -91,6 +91,6 @@ jobs:
     timeout-minutes: 30
     container: rust:1-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: cargo install --locked --debug --path raft-kv && raft-kv --version
       - run: cargo install --locked --debug --path raft-cli && raft-cli --version

@@ -21,7 +21,7 @@ jobs:
     # The binaries need the glibc of this system, or a newer one.
     container: rust:1.100.1-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       # The checkout belongs to a user outside of the container, which git refuses otherwise.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check that the tag names the version
@@ -30,7 +30,7 @@ jobs:
           test "$GITHUB_REF_NAME" = "v$version" || { echo "Cargo.toml has version $version"; exit 1; }
           grep -q "^## $version " CHANGELOG.md || { echo "CHANGELOG.md lacks $version"; exit 1; }
       - run: cargo xtask package all
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.runner }}
           if-no-files-found: error
@@ -49,11 +49,11 @@ jobs:
       contents: write
       id-token: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           merge-multiple: true
       - run: sha256sum raft-kv* >SHA256SUMS
-      - uses: actions/attest-build-provenance@v2
+      - uses: actions/attest-build-provenance@v3
         with:
           subject-checksums: SHA256SUMS
       - name: Create the release

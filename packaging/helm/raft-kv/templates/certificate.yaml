@@ -19,6 +19,10 @@ spec:
     - "*.node.raft-kv.internal"
     - node.raft-kv.internal
     # Clients of etcd and browsers check these names.
+    # Python and curl reject a wildcard before a single label, so each pod is listed.
+    {{- range $id := untilStep 1 (add1 $.Values.replicas | int) 1 }}
+    - {{ $name }}-{{ $id }}.{{ $name }}
+    {{- end }}
     - "*.{{ $name }}"
     - "*.{{ $name }}.{{ $.Release.Namespace }}.svc"
     - {{ $name }}-client
