@@ -225,8 +225,8 @@ fn command_is_encoded_as_one_byte_string() {
     let command = Payload::Command(Bytes::from(vec![1; 1000]));
     let writes = postcard::serialize_with_flavor(&command, CountWrites(0));
 
-    // The variant, the length and the content.
-    assert_eq!(writes, Ok(3));
+    // The variant, the two bytes of the length, and the content.
+    assert_eq!(writes, Ok(4));
 }
 
 #[test]
