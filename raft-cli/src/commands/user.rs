@@ -1,7 +1,6 @@
 //! The `user` command: manages the users in the access document, and their tokens.
 
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
 
 use clap::{Args, Subcommand};
 use raft_kv_api::access::check_name;
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::access::{
     add_grants, format_grants, format_quota, grant_parser, read_access, revoke_grants,
-    update_access, update_access_and_print,
+    unix_now_seconds, update_access, update_access_and_print,
 };
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
@@ -208,7 +207,7 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
     check_name(name).map_err(Failure::usage)?;
     let token = Token::generate(name)
         .map_err(|error| Failure::new(Exit::Other, format!("cannot create a token: {error}")))?;
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let now = unix_now_seconds();
     let stored_token = AccessToken {
         hash: token.hash(),
         created_seconds: now,
@@ -267,7 +266,7 @@ async fn list_users(context: &mut Context) -> Outcome {
         return Ok(());
     }
 
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let now = unix_now_seconds();
     let rows = access.users.iter().map(|(name, user)| {
         let or_dash = |text: String| {
             if text.is_empty() {

@@ -1,6 +1,8 @@
 //! The methods of the Auth service that manage users and roles. Both are stored in the store's
 //! access document, where an etcd permission is a grant of a role.
 
+use std::time::UNIX_EPOCH;
+
 use bytes::Bytes;
 use raft_kv_api::access::{ADMIN, ROOT, check_name};
 use raft_kv_api::{
@@ -92,6 +94,7 @@ async fn change_access(
             return Err(NEEDS_TLS);
         }
 
+        access.remove_expired_tokens(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
         let set = Operation::SetAccess(SetAccess::new(stored.version, &access));
         match write(&call.client, set).await {
             Ok((header, CommandReply::AccessSet(_))) => break header,

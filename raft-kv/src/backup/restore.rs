@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
 
 use raft_core::{ClusterId, Incarnation, NodeId};
+use raft_kv_api::Access;
 use raft_kv_state::StoreImport;
 use raft_kv_state::backup::{Backup, BackupError, BackupState, JumpTooFar, Summary};
 use raft_log::OsFiles;
@@ -89,6 +91,9 @@ pub struct Restored {
     pub ended: Option<EndedLeases>,
     /// Whether authentication is enabled, so that the nodes need TLS.
     pub is_auth_enabled: bool,
+    /// The users and their unexpired tokens. They are valid again, even if they were removed or
+    /// revoked after the backup.
+    pub access: Access,
     /// The incarnation of the new data directory.
     pub incarnation: Incarnation,
 }
@@ -196,6 +201,9 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     let store = backup.state.store();
     let is_auth_enabled = store.is_some_and(|store| store.rules().is_auth_enabled());
 
+    let mut access = store.map_or_else(Access::default, |store| store.rules().access().clone());
+    access.remove_expired_tokens(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+
     let incarnation = generate_incarnation();
     let time = cluster_creation_time::directory_created_micros(incarnation);
     let revision_from_clock = |revision| cluster_creation_time::time_to_revision(time, revision);
@@ -228,6 +236,7 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
             .is_some_and(|jumped_revision| jumped_revision <= revision_from_clock(jumped_revision)),
         ended,
         is_auth_enabled,
+        access,
         incarnation: restored.incarnation,
     })
 }

@@ -5,18 +5,17 @@ use std::ffi::OsString;
 use std::fmt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use raft_kv_client::access::TokenHash;
-use raft_kv_client::api::{Access, AccessToken, KeyGrant, Permissions, Role, User};
+use raft_kv_client::api::{Access, KeyGrant, Permissions, Role, User};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+const GRANT_SYNTAX: &str = r"expected one grant: r:, w: or rw: and a key, such as 'rw:/app/*'; a * can only end a prefix; write a literal * as \x2a, and a space at either end as \x20";
+
 /// The clap parser for a grant, such as `rw:/app/*`.
 pub(crate) fn grant_parser() -> impl TypedValueParser<Value = KeyGrant> {
-    OsStringValueParser::new().try_map(|text: OsString| {
-        KeyGrant::parse(text.as_encoded_bytes())
-            .ok_or("expected r:, w: or rw: and a key, such as 'rw:/app/*'")
-    })
+    OsStringValueParser::new()
+        .try_map(|text: OsString| KeyGrant::parse(text.as_encoded_bytes()).ok_or(GRANT_SYNTAX))
 }
 
 /// Combines the flags `read` and `write` into the permissions of a grant. None if both are false.
@@ -65,7 +64,8 @@ struct JsonAccess {
 struct JsonUser {
     grants: Vec<String>,
     roles: BTreeSet<String>,
-    /// The user's tokens. None keeps the existing tokens.
+    /// A file cannot change tokens, so that an old one revives none. It may only list the present ones.
+    #[serde(skip_serializing)]
     tokens: Option<Vec<JsonToken>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     data_percent: Option<u8>,
@@ -79,14 +79,9 @@ struct JsonRole {
     data_percent: Option<u8>,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Deserialize)]
 struct JsonToken {
     sha256: String,
-    created: u64,
-    expires: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    password_salt: Option<String>,
 }
 
 /// Deserializes a map of users or roles, and rejects duplicate names. A plain map would silently
@@ -121,7 +116,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for UniqueNamesVisitor<T> {
 fn parse_grants(texts: &[String]) -> Result<Vec<KeyGrant>, String> {
     let parse = |text: &String| {
         let grant = KeyGrant::parse(text.as_bytes());
-        grant.ok_or_else(|| format!("{text:?} is not a grant, such as rw:/app/*"))
+        grant.ok_or_else(|| format!("{text:?} is not a grant; {GRANT_SYNTAX}"))
     };
     texts.iter().map(parse).collect()
 }
@@ -129,17 +124,11 @@ fn parse_grants(texts: &[String]) -> Result<Vec<KeyGrant>, String> {
 /// Converts the access document to JSON.
 pub(crate) fn to_json(access: &Access) -> Value {
     let grants = |grants: &Vec<KeyGrant>| grants.iter().map(KeyGrant::to_string).collect();
-    let token = |token: &AccessToken| JsonToken {
-        sha256: token.hash.to_hex(),
-        created: token.created_seconds,
-        expires: token.expires_seconds,
-        password_salt: token.password_salt.map(|salt| format!("{salt:032x}")),
-    };
     let user = |(name, user): (&String, &User)| {
         let user = JsonUser {
             grants: grants(&user.grants),
             roles: user.roles.clone(),
-            tokens: Some(user.tokens.iter().map(token).collect()),
+            tokens: None,
             data_percent: user.data_percent,
         };
         (name.clone(), user)
@@ -167,32 +156,22 @@ pub(crate) fn to_json(access: &Access) -> Value {
 pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option<u64>), String> {
     let document: JsonAccess = serde_json::from_slice(text).map_err(|error| error.to_string())?;
 
-    let token = |token: JsonToken| {
-        let hash = TokenHash::from_hex(&token.sha256);
-        let salt = |hex: String| {
-            u128::from_str_radix(&hex, 16).map_err(|_| format!("{hex:?} is not a salt"))
-        };
-        Ok(AccessToken {
-            hash: hash.ok_or_else(|| format!("{:?} is not a SHA-256 hash", token.sha256))?,
-            created_seconds: token.created,
-            expires_seconds: token.expires,
-            password_salt: token.password_salt.map(salt).transpose()?,
-        })
-    };
-
     let user = |(name, user): (String, JsonUser)| {
-        let tokens: Result<_, String> = match user.tokens {
-            Some(tokens) => tokens.into_iter().map(token).collect(),
-            // Keep the user's current tokens if the JSON lists none, as in a hand-written file.
-            None => Ok(current
-                .users
-                .get(&name)
-                .map_or_else(Vec::new, |user| user.tokens.clone())),
-        };
+        let present = current.users.get(&name);
+        let tokens = present.map_or_else(Vec::new, |user| user.tokens.clone());
+        if let Some(listed) = &user.tokens {
+            let listed: BTreeSet<_> = listed.iter().map(|token| token.sha256.clone()).collect();
+            if listed != tokens.iter().map(|token| token.hash.to_hex()).collect() {
+                return Err(format!(
+                    "user {name} has other tokens than the file lists; remove each field `tokens`, and create or revoke tokens with `raft-cli user token`"
+                ));
+            }
+        }
+
         let user = User {
             grants: parse_grants(&user.grants)?,
             roles: user.roles,
-            tokens: tokens?,
+            tokens,
             data_percent: user.data_percent,
         };
         Ok((name, user))
@@ -232,7 +211,9 @@ pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raft_kv_client::api::KeyRange;
+    use raft_kv_client::access::TokenHash;
+    use raft_kv_client::api::{AccessToken, KeyRange};
+    use serde_json::json;
 
     use super::*;
 
@@ -298,8 +279,15 @@ mod tests {
         assert_eq!(json["users"]["web"]["grants"][1], r"rw:ends with \x2a");
         let read = |text: &str| from_json(text.as_bytes(), &access);
         assert_eq!(read(&json.to_string()), Ok((access.clone(), None)));
-        // A file that omits `closed` or `tokens` leaves them unchanged, because they control
-        // access.
+        assert!(!json.to_string().contains("5a5a"), "{json}");
+
+        let listed =
+            json!({"users": {"web": {"tokens": [{"sha256": hash.to_hex(), "created": 7}]}}});
+        read(&listed.to_string()).unwrap();
+        let revived = from_json(listed.to_string().as_bytes(), &Access::default());
+        assert!(revived.unwrap_err().contains("remove each field `tokens`"));
+
+        // A file that omits `closed` leaves it unchanged, because it controls access.
         let short = r#"{"version": 3, "users": {"web": {"grants": ["r:a"]}}}"#;
         let (short, version) = read(short).unwrap();
         assert_eq!((short.auth_enabled, version), (true, Some(3)));

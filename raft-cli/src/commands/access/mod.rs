@@ -4,6 +4,7 @@
 mod format;
 
 use std::ffi::OsString;
+use std::time::UNIX_EPOCH;
 
 use clap::Subcommand;
 use raft_kv_api::{Access, AccessReply, KeyGrant, Rejection, counted};
@@ -45,7 +46,7 @@ pub(crate) enum AccessCommand {
     /// Replace all users and roles with those in a file from `access show -o json`
     ///
     /// The field `closed` enables or disables authentication; without it, that setting is
-    /// unchanged. A user without the field `tokens` keeps the existing tokens.
+    /// unchanged. Tokens and passwords are not in the file, and stay as they are.
     Set {
         /// File to read, or - for standard input
         file: OsString,
@@ -216,7 +217,7 @@ async fn replace_from_file(context: &mut Context, file: OsString, force: bool) -
     let text = context.read_file(&file)?;
     loop {
         let (reply, access) = read_access(context).await?;
-        let (next, file_version) = format::from_json(&text, &access)
+        let (mut next, file_version) = format::from_json(&text, &access)
             .map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
         let users = counted(next.users.len(), "user");
         let roles = counted(next.roles.len(), "role");
@@ -232,9 +233,9 @@ async fn replace_from_file(context: &mut Context, file: OsString, force: bool) -
             check_no_lockout(context, &reply, &next).await?;
         }
 
-        // Require the file's version, so that an old file cannot restore revoked permissions or
-        // tokens.
+        // Require the file's version, so that an old file cannot restore revoked permissions.
         let expected = file_version.unwrap_or(reply.version);
+        next.remove_expired_tokens(unix_now_seconds());
         match context.client().set_access(expected, &next).await {
             Err(WriteError::Rejected(WriteRejection::Store(Rejection::AccessChanged { .. })))
                 // Retry after a concurrent update, because the file requires no particular version.
@@ -268,6 +269,7 @@ pub(super) async fn update_access<T>(
             return Ok((reply.version, result));
         }
 
+        access.remove_expired_tokens(unix_now_seconds());
         match context.client().set_access(reply.version, &access).await {
             Err(WriteError::Rejected(WriteRejection::Store(Rejection::AccessChanged {
                 ..
@@ -275,6 +277,10 @@ pub(super) async fn update_access<T>(
             changed => return Ok((changed?, result)),
         }
     }
+}
+
+pub(super) fn unix_now_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 /// Prints `text` after a change of the access document, or its version in JSON.

@@ -1,9 +1,11 @@
 //! `raft-kv restore` and `raft-kv recover`: data directories from a backup, and a backup from data
 //! directories.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::net::IpAddr;
 
+use raft_kv::api::AccessToken;
 use raft_kv::backup::{
     BackupError, DirectoryError, EndedLeases, RecoverError, RestoreError, RestoreOptions, Restored,
     recover, restore,
@@ -108,6 +110,7 @@ fn write_restore_report(
         None if restored.revision.is_some() => writeln!(out, "all leases and locks are kept")?,
         None => {}
     }
+    write_valid_users(out, &token_ids_by_user(restored))?;
     for cluster in &options.retire {
         writeln!(
             out,
@@ -164,6 +167,37 @@ fn write_ended_leases(out: &mut dyn Write, ended: &EndedLeases) -> io::Result<()
     Ok(())
 }
 
+fn token_ids_by_user(restored: &Restored) -> BTreeMap<&str, Vec<String>> {
+    let users = restored.access.users.iter();
+    let ids = |tokens: &[AccessToken]| tokens.iter().map(|token| token.hash.id()).collect();
+    users
+        .map(|(name, user)| (name.as_str(), ids(&user.tokens)))
+        .collect()
+}
+
+fn write_valid_users(out: &mut dyn Write, users: &BTreeMap<&str, Vec<String>>) -> io::Result<()> {
+    for (name, ids) in users {
+        if ids.is_empty() {
+            writeln!(out, "the user {name} is valid")?;
+        } else {
+            let tokens = counted(ids.len(), "token");
+            writeln!(
+                out,
+                "the user {name} is valid, with {tokens}: {}",
+                ids.join(" ")
+            )?;
+        }
+    }
+
+    if users.is_empty() {
+        return Ok(());
+    }
+    writeln!(
+        out,
+        "if you have removed or revoked one of these since the backup, do so again with `raft-cli user`"
+    )
+}
+
 /// Whether an address is a loopback address, which only processes on the same machine can reach.
 fn is_loopback_address(address: &str) -> bool {
     let host = host_of(address);
@@ -188,6 +222,7 @@ fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
         "revision_from_clock": restored.is_from_clock,
         "retire": options.retire.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "ended": ended,
+        "tokens_by_user": token_ids_by_user(restored),
         "first_index": restored.first_index,
         "backup": recovery_report::backup_summary_json(&restored.backup),
     })

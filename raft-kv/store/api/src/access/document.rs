@@ -86,7 +86,8 @@ pub enum Permissions {
 
 impl KeyGrant {
     /// Parses a grant such as `rw:/app/*`: `r:`, `w:` or `rw:`, followed by a [key
-    /// range](KeyRange::parse).
+    /// range](KeyRange::parse). None also for a text that looks like a pattern or a list, or has a
+    /// space at either end. Write such bytes as `\xNN` if you mean them.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let (permissions, keys) = match text {
@@ -95,7 +96,7 @@ impl KeyGrant {
             [b'w', b':', keys @ ..] => (Permissions::Write, keys),
             _ => return None,
         };
-        if keys.is_empty() {
+        if keys.is_empty() || is_mistyped(keys) {
             return None;
         }
         let keys = KeyRange::parse(keys);
@@ -103,10 +104,30 @@ impl KeyGrant {
     }
 }
 
+/// Whether the keys of a grant are probably not meant literally.
+fn is_mistyped(keys: &[u8]) -> bool {
+    let keys = keys.strip_suffix(b"*").unwrap_or(keys);
+    let is_grant = |item: &[u8]| matches!(item, [b'r' | b'w', b':', ..] | [b'r', b'w', b':', ..]);
+    let mut later_items = keys.split(|byte| b", ".contains(byte)).skip(1);
+
+    keys.contains(&b'*') || keys.trim_ascii() != keys || later_items.any(is_grant)
+}
+
 impl fmt::Display for KeyGrant {
     /// Formats as text for [`parse`](KeyGrant::parse), such as `rw:/app/*`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.permissions, self.keys)
+        let keys = self.keys.to_string();
+        if !is_mistyped(keys.as_bytes()) {
+            return write!(f, "{}:{keys}", self.permissions);
+        }
+
+        let literal = keys.strip_suffix('*').unwrap_or(&keys);
+        let wildcard = if literal == keys { "" } else { "*" };
+        let literal = literal
+            .replace('*', r"\x2a")
+            .replace(' ', r"\x20")
+            .replace(':', r"\x3a");
+        write!(f, "{}:{literal}{wildcard}", self.permissions)
     }
 }
 
@@ -225,6 +246,16 @@ impl Access {
         })
     }
 
+    /// Removes the tokens that expired over an hour before this Unix time, which allows for clock
+    /// skew. Otherwise, they would fill the document.
+    pub fn remove_expired_tokens(&mut self, now_seconds: u64) {
+        let cutoff = now_seconds.saturating_sub(3600);
+        for user in self.users.values_mut() {
+            let is_kept = |token: &AccessToken| token.expires_seconds.is_none_or(|at| at > cutoff);
+            user.tokens.retain(is_kept);
+        }
+    }
+
     /// The storage quota of a user, in percent of `--state-max`: its own quota, or else the highest
     /// quota of its roles.
     #[must_use]
@@ -252,5 +283,62 @@ impl Access {
                     .find(|&name| !next.removed.contains(name))
             })
             .map(String::as_str)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn grants_that_look_like_patterns_or_lists_are_rejected() {
+        for text in [
+            "rw:app/*,r:shared/*",
+            "rw:a,r:b",
+            "rw:a r:b",
+            "rw: app/*",
+            "rw:app/* ",
+            "rw:app/*/config",
+            "rw:app/**",
+        ] {
+            assert_eq!(KeyGrant::parse(text.as_bytes()), None, "{text}");
+        }
+        for text in ["rw:my app/*", "r:a,b", "r:[a,c)", r"w:app/\x2a/config"] {
+            let grant = KeyGrant::parse(text.as_bytes());
+            assert_eq!(grant.unwrap().to_string(), text);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_stored_grant_has_a_text(key in r"[*, rw:\\x2\[)]{1,8}", is_prefix: bool) {
+            let keys = if is_prefix {
+                KeyRange::Prefix(key.into())
+            } else {
+                KeyRange::Key(key.into())
+            };
+            let grant = KeyGrant { permissions: Permissions::Read, keys };
+            prop_assert_eq!(KeyGrant::parse(grant.to_string().as_bytes()), Some(grant));
+        }
+    }
+
+    #[test]
+    fn only_tokens_that_have_expired_for_sure_are_removed() {
+        let token = |expires_seconds| AccessToken {
+            hash: TokenHash::from_hex(&"5a".repeat(32)).unwrap(),
+            created_seconds: 0,
+            expires_seconds,
+            password_salt: None,
+        };
+        let kept = [None, Some(9_000), Some(20_000)].map(token);
+        let mut access = Access::default();
+        let user = access.users.entry("ci".into()).or_default();
+        user.tokens = [&kept[..], &[token(Some(1))]].concat();
+
+        access.remove_expired_tokens(10_000);
+
+        assert_eq!(access.users["ci"].tokens, kept);
     }
 }
