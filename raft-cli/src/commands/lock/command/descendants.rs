@@ -23,6 +23,7 @@ pub(super) struct Descendants {
     unrelated: Vec<i32>,
     /// The session of this process, and those that the command's processes have created.
     sessions: HashSet<i32>,
+    includes_daemons: bool,
 }
 
 impl Descendants {
@@ -35,15 +36,17 @@ impl Descendants {
         Self {
             unrelated: children.map(|child| child.id).collect(),
             sessions: session.into_iter().collect(),
+            includes_daemons: false,
         }
     }
 
-    /// Counts the present daemons as part of the command. After the end of the watchdog, nobody can
-    /// tell them from the processes that the command has waited for.
-    pub(super) fn include_daemons(&mut self) {
-        let children = process_table().into_iter();
-        let children = children.filter(|process| process.parent == own_id());
-        self.sessions.extend(children.map(|child| child.session));
+    /// Counts daemons as part of the command too. After the end of the watchdog, nobody can tell them
+    /// from the processes that the command has waited for.
+    pub(super) fn with_daemons(self) -> Self {
+        Self {
+            includes_daemons: true,
+            ..self
+        }
     }
 
     /// Lists the running processes of the command. Those that are found once are found again after
@@ -61,7 +64,8 @@ impl Descendants {
         // Orphans have become children of the root, so only their session tells them from daemons.
         let mut to_visit = children.remove(&root).unwrap_or_default();
         to_visit.retain(|child| {
-            self.sessions.contains(&child.session) && !self.unrelated.contains(&child.id)
+            let is_daemon = !self.sessions.contains(&child.session);
+            (self.includes_daemons || !is_daemon) && !self.unrelated.contains(&child.id)
         });
 
         let mut found = Vec::new();
@@ -144,6 +148,7 @@ mod tests {
         let mut descendants = Descendants {
             unrelated: vec![11],
             sessions: HashSet::from([1]),
+            includes_daemons: false,
         };
         let [sibling, earlier, daemon] = [(9, 1, 1), (11, ROOT, 1), (20, ROOT, 20)];
         let [command, orphan, awaited] = [(12, ROOT, 1), (13, ROOT, 1), (14, 12, 14)];
@@ -153,6 +158,9 @@ mod tests {
 
         // The end of its parent does not turn a known process into a daemon.
         assert_eq!(select(&mut descendants, &[daemon, (14, ROOT, 14)]), [14]);
+
+        let table = [sibling, earlier, daemon];
+        assert_eq!(select(&mut descendants.with_daemons(), &table), [20]);
     }
 
     #[test]

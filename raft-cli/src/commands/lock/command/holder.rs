@@ -317,11 +317,11 @@ impl LockHolder {
             };
         };
 
-        let mut processes = CommandProcesses::new(group, descendants);
+        let mut processes = CommandProcesses::new(group, descendants.with_daemons());
         let give_up = Uptime::now().plus(KILL_TIMEOUT);
         loop {
             // Send SIGKILL in each round, because a process may have forked in the meantime.
-            processes.kill_with_daemons();
+            processes.signal_all(&[Signal::KILL]);
             processes.reap();
 
             let are_processes_gone = processes.are_gone();

@@ -78,12 +78,6 @@ impl CommandProcesses {
         }
     }
 
-    /// Kills all descendants of this process, even daemons.
-    pub(super) fn kill_with_daemons(&mut self) {
-        self.descendants.include_daemons();
-        self.signal_all(&[Signal::KILL]);
-    }
-
     /// Sends a signal to the command's process group. Returns false if it was not sent.
     fn signal_group(&self, signal: Signal) -> bool {
         // `waitid` fails if no process of the group is a child of this one. NOWAIT leaves the
