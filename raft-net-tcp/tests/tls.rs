@@ -205,7 +205,7 @@ async fn wrong_certificate_is_rejected_with_a_reason_on_both_sides() {
     for expected_node in [None, Some(1)] {
         let (_, connected) = secure_both_sides(&web, &node_1, expected_node).await;
         let error = connected.unwrap_err().to_string();
-        assert!(error.contains("for server authentication"), "{error}");
+        assert!(error.contains("a node also serverAuth"), "{error}");
     }
     let untrusted_node = node_tls(other_ca.node(1), 1);
     let (_, connected) = secure_both_sides(&untrusted_node, &web, None).await;
