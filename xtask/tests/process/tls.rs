@@ -107,7 +107,12 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
             false,
             "hostname mismatch",
         ),
-        ("s_client -tls1_2", false, "alert protocol version"),
+        ("s_client -tls1_2", true, "Verification: OK"),
+        (
+            "s_client -tls1_2 -cipher ECDHE-ECDSA-AES128-SHA",
+            false,
+            "alert handshake failure",
+        ),
     ] {
         let line =
             format!("openssl {line} -connect ADDRESS -CAfile web/ca.crt -verify_return_error");
