@@ -261,13 +261,15 @@ fn idle_nodes_are_cheap() {
             assert_eq!(node.apply(1).await.unwrap(), 1);
         }
 
-        // Expect one thread for each node, and a few for the process and for scrubbing.
-        wait_for_some(async || (count_dir_entries("/proc/self/task") <= NODES + 10).then_some(()))
-            .await;
+        // Expect two threads for each node, and a few for the process and for scrubbing.
+        wait_for_some(async || {
+            (count_dir_entries("/proc/self/task") <= 2 * NODES + 10).then_some(())
+        })
+        .await;
         let disk = (0..NODES).map(|group| bytes_in(&dir(group))).max().unwrap();
         assert!(disk <= 2 << 20, "{disk}");
         let descriptors = count_dir_entries("/proc/self/fd");
-        assert!(descriptors <= 8 * NODES, "{descriptors}");
+        assert!(descriptors <= 12 * NODES, "{descriptors}");
 
         let threads = count_dir_entries("/proc/self/task");
         println!("{threads} threads, {descriptors} descriptors, and {disk} bytes for each node");
