@@ -208,7 +208,10 @@ fn libraries(release: &Release) -> Result<String> {
         "Source: raft-kv\n\nPackage: raft-kv\nArchitecture: any\n",
     )?;
 
+    // Prefer the distribution's libraries to those of a compiler that was installed without a package.
+    let triplet = output(Command::new("dpkg-architecture").arg("-qDEB_HOST_MULTIARCH"))?;
     let mut command = Command::new("dpkg-shlibdeps");
+    command.arg(format!("-l/lib/{}", triplet.trim_end()));
     let binaries: [&Path; 2] = [&release.binaries.server, &release.binaries.client];
     command
         .arg("-O")
