@@ -105,6 +105,8 @@ async fn a_full_node_serves_holders_operators_and_probes() {
     let status = raw::status(&operator, address).await.unwrap();
     let problem = status.problem(&ProblemKind::TooManyConnections);
     assert!(problem.is_some(), "{:?}", status.problems);
+    operator.put("key", "1").await.unwrap();
+    assert!(operator.get("key").await.unwrap().kv.is_some());
 
     let probed = address.clone();
     let probe = tokio::task::spawn_blocking(move || http::get(&probed, "/readyz"));

@@ -77,7 +77,7 @@ impl Failure {
             // Do not suggest a recovery: only nodes that reject requests have responded, so the
             // quorum may be intact.
             Some(
-                "start the other members, or name another member in --endpoints; `raft-cli status` lists them",
+                "name another member in --endpoints, or start those that are down; `raft-cli status` lists them",
             )
         } else if any_endpoint(has_responded) {
             Some(

@@ -382,17 +382,17 @@ mod tests {
         let groups = ConnectionGroups::new(ConnectionLimit::new(8, 2, 1));
         let connect = |user| groups.add_connection(&with_certificate(user), true);
         let open = ["eve"; 6].map(connect);
-        let served = open.iter().filter(|slot| slot.admits(Priority::Ordinary));
+        let served = open.iter().filter(|slot| slot.admits(Priority::Stream));
         assert_eq!(served.count(), 4);
 
         // Authenticating after connecting does not bypass the user's limit.
         for (user, is_served) in [("eve", false), ("web", true)] {
             let late = groups.add_connection(&Security::default(), false);
             late.move_to_user(user, &groups);
-            assert_eq!(late.admits(Priority::Ordinary), is_served);
+            assert_eq!(late.admits(Priority::Stream), is_served);
         }
 
         drop(open);
-        assert!(connect("eve").admits(Priority::Ordinary));
+        assert!(connect("eve").admits(Priority::Stream));
     }
 }

@@ -39,10 +39,6 @@ fn priority(method: &str) -> Priority {
         ("etcdserverpb.Lease", "LeaseGrant") => Priority::Grant,
         ("etcdserverpb.Lease", "LeaseKeepAlive") => Priority::Renewal,
         ("etcdserverpb.Maintenance", "Snapshot") => Priority::Operator,
-        ("etcdserverpb.Cluster" | "etcdserverpb.Maintenance" | "grpc.health.v1.Health", _)
-        | (_, "Authenticate" | "Txn" | "DeleteRange" | "LeaseRevoke" | "Unlock" | "Resign") => {
-            Priority::Exempt
-        }
         _ if is_long_lived(method) => Priority::Stream,
         _ => Priority::Ordinary,
     }

@@ -62,8 +62,8 @@ const LOST_LEASE_REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// If the lock might be lost, COMMAND and its children get SIGTERM and then SIGKILL before another
 /// client can acquire the lock. This works even if raft-cli itself is stopped or killed. It does
-/// not work for daemons, for processes of another user, or on a suspended machine. To be safe in
-/// these cases, pass the fencing token with every write:
+/// not work for daemons, such as those of `setsid`, for processes of another user, or on a suspended
+/// machine. To be safe in these cases, pass the fencing token with every write:
 /// `raft-cli put --if-lock KEY:TOKEN`.
 ///
 /// The lock is the key NAME/LEASE, as with `etcdctl lock`. All keys under NAME/ belong to the lock,

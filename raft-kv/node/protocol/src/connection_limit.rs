@@ -1,7 +1,7 @@
 //! The limit on the connections of clients, which all protocols of a node share.
 //!
-//! A full node still accepts every connection, but it *waits*: the node serves only those of its
-//! requests that have a [`Priority`]. So operators always get in. A waiting client that renews a lease takes
+//! A full node still accepts every connection, but it *waits*: it gets no stream and no lease, and a
+//! newer one may displace it. So operators always get in. A waiting client that renews a lease takes
 //! the slot of the newest client without one, so no crowd can take a lock from its holder, even after
 //! a restart. For that to work, a full node gives no lease to further clients once there are as many
 //! leases as slots.
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tracing::warn;
 
-use crate::access::{ADMIN, is_within_fair_share};
+use crate::access::is_within_fair_share;
 use crate::{Problem, ProblemKind, Protocol, Request};
 
 /// The minimum time between two warnings about the limit.
@@ -24,12 +24,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// What a request means for the slot of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// The request is served only if its connection has a slot, or its user is `admin`.
+    /// The request is always served, because it ends soon.
     Ordinary,
-    /// The request opens a stream, which needs a slot even if the user is `admin`.
+    /// The request opens a stream, which needs a slot.
     Stream,
-    /// The request is always served, because it asks about the cluster, or may use or release a lock.
-    Exempt,
     /// An operator's request, which is always served. Its connection must last until it is done.
     Operator,
     /// The request is for a new lease.
@@ -42,11 +40,8 @@ impl Priority {
     /// The priority of a request, if the protocol has no leases.
     pub fn of<P: Protocol>(request: &Request<P>) -> Self {
         match request {
-            Request::Status | Request::Confirm { .. } => Self::Exempt,
-            // Health checks send commands without an operation.
-            Request::Write(command) if command.operation.is_none() => Self::Exempt,
             Request::Admin(_) | Request::Backup { .. } => Self::Operator,
-            Request::Write(_) | Request::App(_) => Self::Ordinary,
+            _ => Self::Ordinary,
         }
     }
 }
@@ -282,7 +277,7 @@ impl Place {
     pub fn check(&self, priority: Priority) -> Result<(), Problem> {
         let has_slot = self.has_slot.load(Ordering::Relaxed);
         let is_ordinary = matches!(priority, Priority::Ordinary | Priority::Stream);
-        if !self.needs_check() || priority == Priority::Exempt || (has_slot && is_ordinary) {
+        if !self.needs_check() || (has_slot && is_ordinary) {
             return Ok(());
         }
 
@@ -291,12 +286,11 @@ impl Place {
         let has_room = has_slot || limit.has_room(&table, user);
         let renews = table.of(Class::Renewing).contains_key(&self.number);
         let class = match priority {
-            Priority::Exempt => return Ok(()),
             Priority::Ordinary | Priority::Stream if renews => return Ok(()),
             Priority::Ordinary | Priority::Stream if has_room => Class::Ordinary,
-            Priority::Ordinary if user == ADMIN => return Ok(()),
+            Priority::Ordinary => return Ok(()),
             Priority::Grant if has_room && limit.has_room_for_lease(&table, user) => Class::Holder,
-            Priority::Ordinary | Priority::Stream | Priority::Grant => {
+            Priority::Stream | Priority::Grant => {
                 if table.of(Class::Quiet).contains_key(&self.number) {
                     self.move_to(&mut table, Class::Refused);
                 }

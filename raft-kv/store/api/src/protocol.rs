@@ -81,15 +81,9 @@ impl Protocol for Kv {
 
     fn priority(request: &Request) -> Priority {
         match request {
-            Request::Write(command) => match &command.operation {
-                Some(Operation::Grant(_)) => Priority::Grant,
-                // A holder may send these long before its next renewal.
-                Some(Operation::Revoke(_) | Operation::Delete(..) | Operation::Transaction(_)) => {
-                    Priority::Exempt
-                }
-                Some(Operation::Put(_, conditions)) if !conditions.is_empty() => Priority::Exempt,
-                _ => Priority::of(request),
-            },
+            Request::Write(command) if matches!(command.operation, Some(Operation::Grant(_))) => {
+                Priority::Grant
+            }
             Request::App(KvRequest::Lease(LeaseRequest::KeepAlive { .. })) => Priority::Renewal,
             Request::App(KvRequest::Watch(_) | KvRequest::FilteredWatch(..)) => Priority::Stream,
             _ => Priority::of(request),

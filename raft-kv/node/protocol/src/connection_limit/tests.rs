@@ -37,12 +37,12 @@ fn a_client_of_a_full_node_waits_until_a_slot_is_free() {
     let mut admitted = connect_many(&limit, "", 2);
     let late = Client::connect(&limit, "");
 
-    let problem = late.place.check(Priority::Ordinary).unwrap_err();
+    let problem = late.place.check(Priority::Stream).unwrap_err();
     assert_eq!(limit.problem(), Some(problem));
-    assert!(late.is_served(Priority::Exempt) && !late.is_served(Priority::Grant));
+    assert!(late.is_served(Priority::Ordinary) && !late.is_served(Priority::Grant));
 
     admitted.pop();
-    assert!(late.is_served(Priority::Ordinary));
+    assert!(late.is_served(Priority::Stream));
     assert_eq!(limit.usage(), (2, 0));
 }
 
@@ -53,7 +53,7 @@ fn a_renewal_displaces_the_newest_client_without_a_lease() {
     assert!(admitted[2].is_served(Priority::Grant));
 
     let holder = Client::connect(&limit, "web");
-    assert!(holder.is_served(Priority::Renewal) && holder.is_served(Priority::Ordinary));
+    assert!(holder.is_served(Priority::Renewal) && holder.is_served(Priority::Stream));
 
     let displaced: Vec<_> = admitted.iter().map(Client::is_displaced).collect();
     assert_eq!(displaced, [false, true, false]);
@@ -68,7 +68,7 @@ fn a_full_node_grants_no_more_leases_to_new_holders_than_it_has_slots() {
     limit.set_lease_count(2);
     assert!(admitted[0].is_served(Priority::Grant));
     assert!(!admitted[1].is_served(Priority::Grant));
-    assert!(admitted[1].is_served(Priority::Ordinary));
+    assert!(admitted[1].is_served(Priority::Stream));
 }
 
 #[test]
@@ -118,14 +118,14 @@ fn one_user_cannot_take_all_connections() {
     let limit = ConnectionLimit::new(10, 100, 2);
     let web = Client::connect(&limit, "web");
     let eve = connect_many(&limit, "eve", 20);
-    let served = eve.iter().filter(|eve| eve.is_served(Priority::Ordinary));
+    let served = eve.iter().filter(|eve| eve.is_served(Priority::Stream));
     assert_eq!(served.count(), 5);
 
     // Renewals do not help either.
     assert!(eve.iter().all(|eve| eve.is_served(Priority::Renewal)));
     assert_eq!(limit.usage(), (6, 15));
     assert!(!web.is_displaced());
-    assert!(Client::connect(&limit, "other").is_served(Priority::Ordinary));
+    assert!(Client::connect(&limit, "other").is_served(Priority::Stream));
 
     drop((web, eve));
     assert!(limit.table().slots_by_user.is_empty());
