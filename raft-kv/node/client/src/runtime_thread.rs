@@ -102,13 +102,11 @@ pub fn client_runtime() -> io::Result<Handle> {
 pub fn paused_runtime() -> Option<Handle> {
     let runtime = Handle::try_current().ok()?;
 
-    // Tokio does not tell, so see whether its clock moves when the system's does.
-    let before = tokio::time::Instant::now();
-    let system_time = std::time::Instant::now();
-    while system_time.elapsed().is_zero() {
-        std::hint::spin_loop();
-    }
-    before.elapsed().is_zero().then_some(runtime)
+    // Tokio does not tell, so see whether its clock agrees with the system's.
+    let before = std::time::Instant::now();
+    let now = tokio::time::Instant::now().into_std();
+    let agrees = (before..=std::time::Instant::now()).contains(&now);
+    (!agrees).then_some(runtime)
 }
 
 /// A custom transport whose function `open` runs in the application's runtime, because it may use
