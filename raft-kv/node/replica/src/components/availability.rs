@@ -31,6 +31,9 @@ pub(crate) struct Standing {
     /// The commit index of the first leader that this node has heard from. The node must apply up
     /// to this index to catch up.
     target_index: Option<Index>,
+    /// The end of the log at the start. The leader's first message may be an old one, and the node
+    /// may have served any of these entries since that was sent.
+    last_at_start: Index,
     has_caught_up: bool,
     is_removed: bool,
     /// Whether the node's settings give it another address than the membership does. Then it has
@@ -56,8 +59,9 @@ enum Contact {
 }
 
 impl Standing {
-    pub(crate) fn after_start(is_listed_elsewhere: bool) -> Self {
+    pub(crate) fn after_start(is_listed_elsewhere: bool, local: &LocalNode) -> Self {
         Self {
+            last_at_start: local.raft().map_or(Index::ZERO, |raft| raft.last().index),
             is_listed_elsewhere,
             ..Self::default()
         }
@@ -217,9 +221,13 @@ impl Standing {
             return;
         }
 
+        // A leader commits each entry of the old log, or truncates it.
+        let old_log_end = self.last_at_start.min(raft.last().index);
+        let target = self.target_index.map(|commit| commit.max(old_log_end));
+
         // Require an applied entry of the current term: only then does a new leader know what was
         // committed before its term (thesis §6.4).
-        let has_reached_target = self.target_index.is_some_and(|at| local.applied >= at);
+        let has_reached_target = target.is_some_and(|at| local.applied >= at);
         let has_caught_up = local.applied_term == raft.term()
             && (has_reached_target || raft.role() == RoleName::Leader);
         self.has_caught_up = has_caught_up;

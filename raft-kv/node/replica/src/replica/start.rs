@@ -310,8 +310,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .start(addresses, &replica.local, &mut replica.actions);
 
         let address = replica.addresses.peers().get(&member.node);
-        replica.standing =
-            Standing::after_start(listed_address.is_some_and(|listed| address != Some(&listed)));
+        let is_listed_elsewhere = listed_address.is_some_and(|listed| address != Some(&listed));
+        replica.standing = Standing::after_start(is_listed_elsewhere, &replica.local);
 
         if let Some((file, snapshot)) = disk_snapshot {
             replica.start_from_snapshot(file, &snapshot);

@@ -52,6 +52,23 @@ fn follower_serves_after_applying_up_to_the_leaders_commit_index() {
 }
 
 #[test]
+fn old_heartbeat_does_not_let_a_restarted_node_serve_less_than_its_log() {
+    let mut cluster = Cluster::new();
+    let local = cluster.follower();
+    let mut standing = Standing::after_start(false, local);
+    let last = local.core().last().index;
+    local.applied = Index(last.0 - 1);
+
+    standing.record_leader_commit(NodeId(1), local.applied, local);
+    standing.update(local);
+    assert_eq!(standing.availability(local), Availability::CatchingUp);
+
+    local.applied = last;
+    standing.update(local);
+    assert_eq!(standing.availability(local), Availability::Serving);
+}
+
+#[test]
 fn node_that_is_cut_off_keeps_serving_although_its_old_connections_linger() {
     let mut local = node(1);
     let mut standing = caught_up(&local);
@@ -105,7 +122,7 @@ fn refusal_by_one_member_does_not_count_while_another_reaches_the_node() {
 fn node_at_another_address_announces_addresses_only_once_it_is_reached() {
     for is_listed_elsewhere in [false, true] {
         let mut local = node(1);
-        let mut standing = Standing::after_start(is_listed_elsewhere);
+        let mut standing = Standing::after_start(is_listed_elsewhere, &local);
 
         wait_in_silence(&mut standing, &mut local);
         assert_eq!(
