@@ -234,6 +234,7 @@ impl VoterHealth {
                 Some(
                     VoterFault::Silent
                         | VoterFault::Behind
+                        | VoterFault::LosesLargePackets
                         | VoterFault::DiskFull { keeps_up: false }
                 )
             )
@@ -349,6 +350,15 @@ pub(crate) mod tests {
         for other in [LosesLargePackets, Silent, Behind] {
             assert!(is_stalled(&[(2, LosesLargePackets), (3, other)]), "{other}");
         }
+    }
+
+    /// The entry may share its packet with the commands that follow it.
+    #[test]
+    fn a_voter_that_loses_large_packets_cannot_store_a_membership() {
+        let lossy = health(&[(2, VoterFault::LosesLargePackets)], &[]);
+
+        assert!(!lossy.can_store_membership(&[1, 2].map(NodeId)));
+        assert!(lossy.can_store_membership(&[1, 2, 3].map(NodeId)));
     }
 
     #[test]
