@@ -32,6 +32,10 @@ mod system;
 #[cfg(feature = "http")]
 mod web_ui;
 
+// Only the moves from and to etcd use this, with TLS. A dependency cannot require two features.
+#[cfg(all(feature = "etcd", not(feature = "tls")))]
+use rustls_native_certs as _;
+
 pub use config::{ServerConfig, ServerConfigError};
 pub use raft_core::{NodeId, Term};
 pub use raft_kv_client as client;

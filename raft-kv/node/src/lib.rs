@@ -62,6 +62,10 @@ mod restore;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+// Without a kind of state, there is no node that could serve HTTP.
+#[cfg(all(feature = "http", not(any(feature = "memory", feature = "database"))))]
+use raft_node_http as _;
+
 // Exports for a state machine that is encoded with serde.
 pub use raft_node_machine::{
     Machine, OldState, State, StateError, assert_convertible, assert_deterministic,

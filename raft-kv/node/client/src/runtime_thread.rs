@@ -91,7 +91,7 @@ pub fn client_runtime() -> io::Result<Handle> {
     let mut shared = THREAD.lock().unwrap_or_else(PoisonError::into_inner);
     let thread = match &mut *shared {
         Some(thread) => thread,
-        None => shared.insert(RuntimeThread::start("raft-client")?),
+        None => shared.insert(RuntimeThread::start("raft-connection")?),
     };
     Ok(thread.runtime.clone())
 }
