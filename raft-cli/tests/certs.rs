@@ -295,6 +295,12 @@ fn bench_and_commands_run_under_a_lock_inherit_the_tls_credentials() {
             .env("RAFT_TIMEOUT", "30s");
         run_with_input(cli.args(arguments).current_dir(home), "")
     };
+    let admin = ["--tls-dir", "certs/admin"];
+    for user in ["web", "batch"] {
+        let add = ["user", "add", user, "--allow", "rw:*"];
+        cli(&[&admin[..], &add].concat()).assert_exit_code(0);
+    }
+
     let binary = quoted_binary_path();
     let script = format!("cd / && {binary} put a 1 && {binary} get a");
     let web = ["--tls-dir", "certs/web"];
@@ -308,9 +314,6 @@ fn bench_and_commands_run_under_a_lock_inherit_the_tls_credentials() {
     let bench = ["bench", "--seconds", "1", "--warm-up", "0", "--keys", "9"];
     cli(&[&web[..], &bench].concat()).assert_exit_code(0);
 
-    let admin = ["--tls-dir", "certs/admin"];
-    let added = cli(&[&admin[..], &["user", "add", "batch"]].concat());
-    added.assert_exit_code(0);
     let token = cli(&[&admin[..], &["user", "token", "batch"]].concat());
     let valid = home.join("valid");
     let invalid = home.join("invalid");

@@ -164,6 +164,38 @@ fn all_commands_work_through_a_load_balancer() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
+fn the_steps_that_enable_authentication_also_succeed_in_a_new_cluster() {
+    let cluster = ClusterBehindBalancer::start();
+    for line in [
+        "user add web --allow rw:web/*",
+        "user add monitor",
+        "user add backup --allow r:*",
+        "access show",
+        "access close",
+        "user allow monitor r:probe",
+    ] {
+        cluster.run_as_admin(line).assert_exit_code(0);
+    }
+    let again = cluster.run_as_admin("user add monitor");
+    again.assert_exit_code(EXIT_CODE_REJECTED);
+}
+
+/// A company's CA may issue any common name, and nobody has granted anything to this one.
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn the_common_name_backup_reads_nothing_in_a_new_cluster() {
+    let cluster = ClusterBehindBalancer::start();
+    cluster.run_as_admin("put secret 1").assert_exit_code(0);
+
+    cluster.ca.user("backup");
+    cluster.assert_exit_code_via_each_node("backup", "snapshot save --force backup.snap", 0);
+
+    cluster.ca.issue("backup", &[], &[]);
+    cluster.assert_exit_code_via_each_node("backup", "get secret", EXIT_CODE_REJECTED);
+}
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
 fn permissions_are_enforced_through_a_load_balancer() {
     let cluster = ClusterBehindBalancer::start();
     cluster.ca.user("web");
@@ -172,6 +204,7 @@ fn permissions_are_enforced_through_a_load_balancer() {
         cluster.ca.issue(user, &[], &[]);
     }
     for line in [
+        "access open",
         "user add web --allow rw:web/*",
         "user add old --allow rw:old/*",
         "role add root",
@@ -238,8 +271,8 @@ fn a_watch_ends_when_its_token_is_revoked() {
     wait_until("the first event", || !fs::read(&events).unwrap().is_empty());
 
     let users = cluster.run_as_admin("-o json user list").json_lines();
-    // The first user is admin.
-    let id = users[0]["users"][1]["tokens"][0]["id"].as_str().unwrap();
+    let web = users[0]["users"].as_array().unwrap().last().unwrap();
+    let id = web["tokens"][0]["id"].as_str().unwrap();
     let revoke = format!("user token web --revoke {id}");
     cluster.run_as_admin(&revoke).assert_exit_code(0);
     assert_eq!(

@@ -42,6 +42,7 @@ mod limits;
 mod log_command;
 mod metrics;
 mod multi_region_load;
+mod new_cluster_access;
 mod node_embedded;
 mod node_snapshots;
 mod node_upgrade;

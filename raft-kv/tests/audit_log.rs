@@ -60,7 +60,6 @@ async fn the_audit_log_records_each_change_with_its_user() {
     change_access(&admin, |access| {
         let app = user_with_grants(&[(Permissions::ReadWrite, "app/")]);
         access.users.insert("web".into(), app);
-        access.auth_enabled = true;
     })
     .await;
     web.put("app/a", "secret").await.unwrap();
@@ -82,13 +81,15 @@ async fn the_audit_log_records_each_change_with_its_user() {
         [
             "|become leader||",
             "admin|close access||",
+            "admin|set user|backup|r:*",
+            "admin|set user|monitor|",
             "admin|set user|web|rw:app/*",
             "web|put|app/a|",
             "web|put|app/b|",
             "web|delete|app/a|",
         ]
     );
-    assert_eq!(all[5]["revision"], all[4]["revision"]);
+    assert_eq!(all[7]["revision"], all[6]["revision"]);
 
     let _backup = admin.backup().await.unwrap();
     let all = records(&file, "backup");

@@ -11,7 +11,7 @@ use crate::tls::Nodes;
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_whose_certificate_has_expired_is_replaced() {
     let mut nodes = Nodes::start(|config| config).await;
-    let user = nodes.ca.user("web");
+    let user = nodes.ca.user("admin");
     let client = nodes.client(Some(user.clone()));
     client.put("a", "1").await.unwrap();
     let mut view = nodes.running[&1].watch_cluster();

@@ -102,7 +102,7 @@ async fn start(config: ServerConfig) -> Server {
 #[ignore = "slow; use cargo xtask test"]
 async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {
     let mut disaster = Disaster::new(|config| config).await;
-    let client = disaster.old.client(Some(disaster.old.ca.user("web")));
+    let client = disaster.old.client(Some(disaster.old.ca.user("admin")));
     client.put("after the backup", "kept").await.unwrap();
     disaster.old.stop(2).await;
     disaster.old.stop(3).await;

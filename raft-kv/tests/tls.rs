@@ -10,8 +10,8 @@ use std::time::Duration;
 use raft_kv::api::NodeRole;
 use raft_kv::client::{Client, WriteError, raw};
 use raft_kv::{Server, ServerConfig};
-use raft_kv_api::Admin;
 use raft_kv_api::access::encode_hello;
+use raft_kv_api::{AccessMode, Admin};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Dial, Link, Local, ProcessIdentity, Refusal, Role};
 use tempfile::TempDir;
@@ -22,6 +22,7 @@ use xtask_testing::certificates::{Authority, replace};
 use xtask_testing::free_ports;
 use xtask_testing::http::Http;
 
+use crate::access_control::change_access;
 use crate::binary_harness;
 use crate::node_harness::{
     SHORT_TIMEOUT, admin_rejection, config, is_healthy, long_timeout_options,
@@ -54,6 +55,21 @@ impl Nodes {
         nodes
     }
 
+    /// Like [`start`](Self::start), but disables authentication.
+    pub(crate) async fn start_open(change: impl Fn(ServerConfig) -> ServerConfig) -> Nodes {
+        let nodes = Self::start(change).await;
+        let admin = nodes.client(Some(nodes.ca.user("admin")));
+        change_access(&admin, |access| access.auth_enabled = false).await;
+        for address in nodes.cluster.values() {
+            wait_until(async || {
+                let status = raw::status(&admin, address).await;
+                status.is_ok_and(|status| status.access == Some(AccessMode::AuthDisabled))
+            })
+            .await;
+        }
+        nodes
+    }
+
     pub(crate) fn certificates(&self, name: &str) -> PathBuf {
         self.home.path().join("certs").join(name)
     }
@@ -82,7 +98,7 @@ impl Nodes {
     }
 
     /// Restarts one node after the other. Each has to know a leader before the next one stops.
-    async fn rolling_restart(&mut self, change: impl Fn(ServerConfig) -> ServerConfig) {
+    pub(crate) async fn rolling_restart(&mut self, change: impl Fn(ServerConfig) -> ServerConfig) {
         for id in 1..=3 {
             self.start_node_with(id, change(self.config(id))).await;
             with_timeout(self.running[&id].ready()).await.unwrap();
@@ -287,7 +303,7 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn clients_need_a_certificate() {
-    let nodes = Nodes::start(|config| config).await;
+    let nodes = Nodes::start_open(|config| config).await;
     let known = nodes.client(Some(nodes.ca.user("web")));
     known.put("a", "1").await.unwrap();
     let ca_only_dir = nodes.certificates("stranger");
@@ -331,7 +347,7 @@ async fn unauthenticated_clients_do_not_block_the_metrics_page() {
     use std::io::Write;
     use std::process::Stdio;
 
-    let nodes = Nodes::start(|config| config).await;
+    let nodes = Nodes::start_open(|config| config).await;
     let certificate = nodes.ca.user("web");
     let address = nodes.cluster[&1].clone();
     let asked = tokio::task::spawn_blocking(move || {
@@ -401,7 +417,7 @@ async fn clients_refuse_an_untrusted_certificate_at_every_address() {
 
 fn dial(certificates: &Path) -> Dial {
     let local = || Local {
-        application: encode_hello("web", None),
+        application: encode_hello("admin", None),
         ..Local::new(
             raft_kv_api::wire::PROTOCOL_VERSIONS,
             ProcessIdentity::default(),
@@ -439,7 +455,7 @@ async fn flood_with_peer_connections(certificates: &Path, address: &str) -> Vec<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn connections_of_a_non_member_do_not_keep_members_out() {
-    let mut nodes = Nodes::start(|config| config).await;
+    let mut nodes = Nodes::start_open(|config| config).await;
     let client = nodes.client(Some(nodes.ca.user("web")));
     with_timeout(client.put("a", "1")).await.unwrap();
     let stolen = nodes.ca.node(5);
@@ -477,14 +493,14 @@ async fn connect_all(count: usize, dial: &Dial, address: &str) -> Vec<Link> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn connections_end_after_their_ca_was_removed() {
-    let nodes = Nodes::start(|config| config).await;
+    let nodes = Nodes::start_open(|config| config).await;
     let old = Authority::new(&nodes.certificates("old"));
     let dir = nodes.certificates("node-1");
     replace(&dir.join("ca.crt"), &(nodes.ca.pem() + &old.pem()));
     nodes.reload_certificates().await;
-    let web = old.user("web");
-    replace(&web.join("ca.crt"), &(nodes.ca.pem() + &old.pem()));
-    let links = connect_all(60, &dial(&web), &nodes.cluster[&1]).await;
+    let admin = old.user("admin");
+    replace(&admin.join("ca.crt"), &(nodes.ca.pem() + &old.pem()));
+    let links = connect_all(60, &dial(&admin), &nodes.cluster[&1]).await;
     replace(&dir.join("ca.crt"), &nodes.ca.pem());
     nodes.reload_certificates().await;
     let mut open = JoinSet::new();
@@ -560,7 +576,7 @@ fn start_processes() -> (Processes, PathBuf) {
 
     processes.local.use_tls(processes.home.path().to_owned());
     processes.local.start_all().unwrap();
-    (processes, ca.user("web"))
+    (processes, ca.user("admin"))
 }
 
 fn client_of(processes: &Processes, tls_dir: &Path) -> Client {
@@ -577,8 +593,8 @@ fn client_of(processes: &Processes, tls_dir: &Path) -> Client {
 async fn two_thousand_unfinished_handshakes_cost_little_memory_and_cause_no_election() {
     use std::io::Write;
 
-    let (processes, web) = start_processes();
-    let client = client_of(&processes, &web);
+    let (processes, admin) = start_processes();
+    let client = client_of(&processes, &admin);
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
     let address = leader.address.clone();
@@ -596,9 +612,9 @@ async fn two_thousand_unfinished_handshakes_cost_little_memory_and_cause_no_elec
         }
         idle.push(stream);
         if number % 500 == 499 {
-            let probe = Http::tls(&leader.address, &web).unwrap();
+            let probe = Http::tls(&leader.address, &admin).unwrap();
             assert_eq!(probe.get("/livez").unwrap().status, 200);
-            client_of(&processes, &web).put("a", "2").await.unwrap();
+            client_of(&processes, &admin).put("a", "2").await.unwrap();
         }
     }
     let now = usage::resident_kib(pid).unwrap();
@@ -619,8 +635,8 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
     /// The requests that each connection tries to send.
     const REQUESTS: u32 = 20_000;
 
-    let (processes, web) = start_processes();
-    let client = client_of(&processes, &web);
+    let (processes, admin) = start_processes();
+    let client = client_of(&processes, &admin);
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
     let term = client.status(&leader.address).await.unwrap().term;
@@ -666,14 +682,14 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs alone; use cargo xtask test"]
 async fn many_clients_reconnecting_to_a_node_cause_no_election() {
-    let (mut processes, web) = start_processes();
-    let client = client_of(&processes, &web);
+    let (mut processes, admin) = start_processes();
+    let client = client_of(&processes, &admin);
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
     let term = client.status(&leader.address).await.unwrap().term;
     let follower = 1 + leader.node as u8 % 3;
     let address = processes.address(follower);
-    let dial = dial(&web);
+    let dial = dial(&admin);
     let links = connect_all(300, &dial, &address).await;
     processes.kill(follower);
     let mut open = JoinSet::new();

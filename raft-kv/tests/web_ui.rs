@@ -390,7 +390,7 @@ pub(crate) mod permissions {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "slow; use cargo xtask test"]
     async fn a_certificate_without_a_user_is_rejected_even_with_authentication_disabled() {
-        let nodes = tls::Nodes::start(|config| config).await;
+        let nodes = tls::Nodes::start_open(|config| config).await;
         let admin = nodes.client(Some(nodes.ca.user("admin")));
         admin.put("secret", "1").await.unwrap();
 

@@ -168,7 +168,7 @@ async fn add_user(
     check_name(name).map_err(Failure::usage)?;
     let change = |access: &mut Access| {
         // `admin` always exists, even if the document does not list it.
-        if name == ADMIN || access.users.contains_key(name) {
+        if name == ADMIN || access.is_user_name_taken(name) {
             let message = format!("user {name} already exists");
             return Err(Failure::new(Exit::Rejected, message)
                 .hint("change permissions with `raft-cli user allow` and `user deny`"));

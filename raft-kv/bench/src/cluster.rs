@@ -8,6 +8,7 @@ use std::os::unix::net as unix;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use raft_kv_client::access::ADMIN;
 use raft_kv_client::{Client, Options, raw};
 use tokio::net::UnixDatagram;
 use tokio::task::spawn_blocking;
@@ -420,7 +421,7 @@ impl Cluster<'_> {
     fn options(&self, timeout: Duration) -> Options {
         let mut options = Options::default();
         options.timeout = timeout;
-        options.tls_dir = self.has_tls.then(|| self.run.certificate("bench"));
+        options.tls_dir = self.has_tls.then(|| self.run.certificate(ADMIN));
         options
     }
 

@@ -8,6 +8,7 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use raft_kv_client::api::{KeyGrant, User};
 use raft_kv_client::{Client, Lock, Options};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::task::JoinSet;
@@ -51,6 +52,9 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
 
     for side in run.sides(turn) {
         let mut cluster = Cluster::start_with_tls(run, side).await?;
+        if side != Side::Etcd {
+            add_holders_as_users(run, &cluster).await?;
+        }
         let mut crowd = Crowd::connect(run, &cluster).await?;
         sleep(SETTLE_TIME).await;
         measure_idle_nodes(&mut cluster, table).await?;
@@ -72,6 +76,23 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
             table.add(case, side, sample);
         }
     }
+    Ok(())
+}
+
+/// Lets the certificate of each holder use all keys.
+async fn add_holders_as_users(run: &Run, cluster: &Cluster<'_>) -> Result<()> {
+    let admin = cluster.own_clients(1)?.remove(0);
+    let known = admin.access().await?;
+    let mut access = known.access()?;
+
+    let user = User {
+        grants: vec![KeyGrant::parse(b"rw:*").expect("it is a grant")],
+        ..User::default()
+    };
+    for number in 0..run.holders {
+        access.users.insert(format!("holder-{number}"), user.clone());
+    }
+    admin.set_access(known.version, &access).await?;
     Ok(())
 }
 

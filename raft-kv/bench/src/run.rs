@@ -253,7 +253,7 @@ impl Run {
         self.build_tools()?;
         if self.against == Against::Tls || self.only.contains(&BenchmarkPart::Crowd) {
             let holders = (0..self.holders).map(|number| format!(" holder-{number}"));
-            let clients = format!("client bench{}", holders.collect::<String>());
+            let clients = format!("client admin{}", holders.collect::<String>());
             for owners in ["ca", "node 1 2 3 4 5 6 7", &clients] {
                 let mut command = Command::new(&self.programs.raft_cli);
                 command.arg("certs").args(owners.split(' '));

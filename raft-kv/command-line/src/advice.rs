@@ -59,6 +59,7 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
         ProblemKind::NeedsTlsEverywhere => {
             "start all nodes with --tls-dir and without --tls-migrate".into()
         }
+        ProblemKind::AccessOpen => "add your users, and run `raft-cli access close`".into(),
         ProblemKind::NeedsTls => "for TLS, start this node with --tls-dir".into(),
         ProblemKind::TlsMigration => {
             "when all clients use TLS, restart this node without --tls-migrate".into()

@@ -177,7 +177,7 @@ pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> AccessC
     };
 
     change_access(&call, |access| {
-        if access.users.contains_key(&name) {
+        if access.is_user_name_taken(&name) {
             return Err(USER_EXISTS);
         }
         let user = User {

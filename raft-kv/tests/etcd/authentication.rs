@@ -258,7 +258,7 @@ fn enable_authentication(admin: &Curl, web: &Curl) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn users_and_roles_are_managed_as_in_etcd() {
-    let nodes = Nodes::start(|config| config).await;
+    let nodes = Nodes::start_open(|config| config).await;
     let curl = Curl::new(&nodes, 1);
     with_timeout(nodes.client(Some(nodes.ca.user("admin"))).confirm_quorum())
         .await
@@ -337,7 +337,7 @@ async fn users_and_roles_are_managed_as_in_etcd() {
 #[ignore = "needs curl"]
 async fn three_hundred_clients_log_in_together() {
     const CLIENTS: usize = 300;
-    let nodes = Nodes::start(|config| config).await;
+    let nodes = Nodes::start_open(|config| config).await;
     let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     client.confirm_quorum().await.unwrap();
@@ -405,7 +405,7 @@ async fn concurrent_changes_of_roles_take_one_log_entry_each() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn with_authentication_enabled_a_new_watch_waits_for_a_quorum() {
-    let mut nodes = Nodes::start(with_short_election_timeout).await;
+    let mut nodes = Nodes::start_open(with_short_election_timeout).await;
     let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     client.confirm_quorum().await.unwrap();
@@ -516,10 +516,18 @@ async fn monitor_can_have_a_password_but_admin_cannot() {
     let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     with_timeout(client.confirm_quorum()).await.unwrap();
-    let [admin, web] = ["admin", "web"].map(|user| curl.with_certificate(&nodes.ca.user(user)));
+    let admin = curl.with_certificate(&nodes.ca.user("admin"));
     let ca = nodes.ca.user("admin").join("ca.crt");
 
-    enable_authentication(&admin, &web);
+    // etcd's steps succeed, although the new cluster has already enabled authentication.
+    send_all(
+        &admin,
+        &[
+            ("user/add", with_password("root", "r")),
+            ("user/grant", with_role("root", "root")),
+            ("enable", json!({})),
+        ],
+    );
     // In etcd, a user with this name has no permissions.
     for path in ["auth/user/add", "auth/user/changepw"] {
         let rejected = send(&admin, path, with_password("admin", "a"));
@@ -566,7 +574,7 @@ async fn a_node_that_has_not_caught_up_is_unavailable_for_a_new_token() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn a_node_without_a_quorum_does_not_report_authentication_as_disabled() {
-    let mut nodes = Nodes::start(|config| config).await;
+    let mut nodes = Nodes::start_open(|config| config).await;
     let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     with_timeout(client.confirm_quorum()).await.unwrap();
@@ -584,7 +592,7 @@ async fn a_node_without_a_quorum_does_not_report_authentication_as_disabled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn from_etcd_authenticates_over_tls() {
-    let nodes = Nodes::start(|config| config).await;
+    let nodes = Nodes::start_open(|config| config).await;
     let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     with_timeout(client.put("a", "1")).await.unwrap();
@@ -689,7 +697,7 @@ async fn certificates_work_while_the_leader_has_no_tls_yet() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn only_the_user_who_exceeds_the_storage_quota_gets_nospace() {
-    let nodes = Nodes::start(|mut config: ServerConfig| {
+    let nodes = Nodes::start_open(|mut config: ServerConfig| {
         config.state_max = 100_000;
         config
     })

@@ -28,7 +28,7 @@ fn post(url: &str, arguments: &[&Path], body: &Value) -> Value {
 #[ignore = "needs curl"]
 async fn requests_over_tls_need_a_certificate() {
     let nodes = Nodes::start(|config| config).await;
-    let certificates = nodes.ca.user("web");
+    let certificates = nodes.ca.user("admin");
     nodes
         .client(Some(certificates.clone()))
         .confirm_quorum()

@@ -239,7 +239,7 @@ END
 
 schedule_backups() {
   create_claim backups
-  upgrade --set backup.claimName=backups
+  upgrade --set backup.claimName=backups --set backup.tlsSecretName=raft-kv-backup
 }
 
 run_backup_job() {
@@ -252,6 +252,10 @@ back_up() {
   run_backup_job
 
   follow_guide "### Back up" > /dev/null
+}
+
+check_authentication_is_enabled() {
+  client --endpoints $SERVICE access show | grep -q '^closed' || fail "every certificate has full access"
 }
 
 logs() {
@@ -641,6 +645,7 @@ test_lifecycle() {
   under_writes scale 5
   under_writes roll_back
   under_writes back_up
+  check_authentication_is_enabled
   lose_quorum_and_recover
   lose_all_volumes
 }

@@ -168,14 +168,8 @@ impl Store {
         };
         store.wait_until_healthy();
 
-        for command in [
-            "role add root",
-            "user add kubernetes --role root",
-            "access close",
-        ] {
-            let arguments: Vec<&str> = command.split(' ').collect();
-            store.admin.run(&arguments).unwrap().success().unwrap();
-        }
+        let add_user = ["user", "add", "kubernetes", "--role", "root"];
+        store.admin.run(&add_user).unwrap().success().unwrap();
         store
     }
 

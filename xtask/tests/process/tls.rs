@@ -34,7 +34,7 @@ impl TlsCluster {
         let certificates = tempfile::tempdir().unwrap();
         run_certs_command(certificates.path(), &["ca"]);
         run_certs_command(certificates.path(), &["node", "1"]);
-        run_certs_command(certificates.path(), &["client", "web"]);
+        run_certs_command(certificates.path(), &["client", "admin"]);
 
         let mut backdate = hermetic_command("sh");
         backdate.args(["-c", include_str!("../../src/package/test/backdate.sh")]);
@@ -55,14 +55,14 @@ impl TlsCluster {
         secured
     }
 
-    /// Runs `raft-cli` as the user web.
+    /// Runs `raft-cli` as the user admin.
     fn cli(&self, arguments: &[&str]) -> CliOutput {
         let mut command = self
             .cluster
             .client()
             .with_timeout(ELECTION_TIMEOUT * 8)
             .command();
-        command.env("RAFT_TLS_DIR", self.certificates.path().join("web"));
+        command.env("RAFT_TLS_DIR", self.certificates.path().join("admin"));
         let output = command.args(arguments).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         CliOutput {
@@ -115,19 +115,19 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
         ),
     ] {
         let line =
-            format!("openssl {line} -connect ADDRESS -CAfile web/ca.crt -verify_return_error");
+            format!("openssl {line} -connect ADDRESS -CAfile admin/ca.crt -verify_return_error");
         let (succeeded, text) = node.run(&line);
         assert_eq!(succeeded, succeeds, "{line}: {text}");
         assert!(text.contains(part), "{line}: {text}");
     }
-    let web = "--cert web/tls.crt --key web/tls.key";
+    let admin = "--cert admin/tls.crt --key admin/tls.key";
     for (request, response) in [
         ("https://localhost:PORT/livez".to_owned(), "ok\n200"),
         ("https://localhost:PORT/metrics".to_owned(), "401"),
-        (format!("{web} https://localhost:PORT/metrics"), "200"),
+        (format!("{admin} https://localhost:PORT/metrics"), "200"),
         ("http://localhost:PORT/".to_owned(), "400"),
     ] {
-        let line = format!("curl -sS --cacert web/ca.crt -w %{{http_code}} {request}");
+        let line = format!("curl -sS --cacert admin/ca.crt -w %{{http_code}} {request}");
         let (succeeded, text) = node.run(&line);
         assert!(succeeded && text.ends_with(response), "{line}: {text}");
         assert_eq!(
@@ -173,7 +173,7 @@ fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
 
     let metric = |node: &TlsCluster| -> u64 {
         let (_, text) = node.run(
-            "curl -sS --cacert web/ca.crt --cert web/tls.crt --key web/tls.key https://ADDRESS/metrics",
+            "curl -sS --cacert admin/ca.crt --cert admin/tls.crt --key admin/tls.key https://ADDRESS/metrics",
         );
         let mut lines = text.lines();
         let line = lines.find_map(|line| line.strip_prefix("raft_kv_certificate_expiry_seconds "));

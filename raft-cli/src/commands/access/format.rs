@@ -187,7 +187,14 @@ pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option
 
     let users: Result<_, String> = document.users.into_iter().map(user).collect();
     let roles: Result<_, String> = document.roles.into_iter().map(role).collect();
-    let users: BTreeMap<String, User> = users?;
+    let mut users: BTreeMap<String, User> = users?;
+
+    // A file need not list the users with which a cluster starts, unless they were changed.
+    for (name, user) in Access::for_new_cluster().users {
+        if current.users.get(&name) == Some(&user) && !document.removed.contains(&name) {
+            users.entry(name).or_insert(user);
+        }
+    }
 
     // Reject a removed user, so that an old file cannot restore tokens that may be stolen.
     let was_removed =
@@ -237,6 +244,20 @@ mod tests {
         };
         let parsed = from_json(br#"{"users": {"web": {}}, "removed": ["web"]}"#, &current);
         assert!(parsed.unwrap_err().starts_with("user web was removed"));
+    }
+
+    #[test]
+    fn access_json_may_omit_or_remove_the_users_of_a_new_cluster() {
+        let current = Access::for_new_cluster();
+        let names = |text: &str| {
+            let (access, _) = from_json(text.as_bytes(), &current).unwrap();
+            access.users.into_keys().collect::<Vec<_>>()
+        };
+        assert_eq!(
+            names(r#"{"users": {"web": {}}}"#),
+            ["backup", "monitor", "web"]
+        );
+        assert_eq!(names(r#"{"removed": ["backup"]}"#), ["monitor"]);
     }
 
     #[test]

@@ -20,11 +20,12 @@ pub(super) use self::format::{format_grants, format_quota, grant_parser};
 
 /// Enable or disable authentication, and show permissions
 ///
-/// By default, access is open: every client with a valid certificate or token may do everything
-/// except change users and roles, which needs the user `admin` or the role `root`. `access close`
-/// enforces role-based access control (RBAC), like `etcdctl auth enable`.
+/// A new cluster with TLS enforces role-based access control (RBAC): its access is closed. While
+/// access is open, every client with a valid certificate or token may do everything except change
+/// users and roles, which needs the user `admin` or the role `root`. `access close` is like
+/// `etcdctl auth enable`.
 ///
-/// Create the users first. The leader then counts the requests that their permissions would not
+/// Before you close access, create the users. The leader then counts the requests that their permissions would not
 /// allow, and `access show` reports them. Stale reads and watches on other nodes are not counted.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\

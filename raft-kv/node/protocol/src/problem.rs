@@ -171,6 +171,8 @@ pub enum ProblemKind {
     TooManyConnections,
     /// A user has reached its share of the node's connections.
     TooManyUserConnections,
+    /// Authentication is disabled, so every certificate has full access.
+    AccessOpen,
 }
 
 impl ProblemKind {

@@ -34,6 +34,7 @@ use crate::clients::{Clients, ConnectionCloser};
 use crate::cluster_retirement::spawn_notifiers;
 use crate::config::{NodeConfig, NodeConfigError, initial_members_of};
 use crate::monitoring::Liveness;
+use crate::new_cluster_marker::NewClusterMarker;
 use crate::node_loop::cluster_view_publisher::ViewPublisher;
 use crate::node_loop::inbox::{Inbox, inbox};
 use crate::node_loop::{NodeComponents, NodeLoop};
@@ -46,7 +47,7 @@ use crate::port::http::{HttpPort, ServeHttp};
 use crate::port::listen::{ConnectionSource, ListenAddresses, listen_addresses};
 use crate::port::network_config::network_config_for_node;
 use crate::port::security::NodeSecurity;
-use crate::service::{ReplicaOf, Service};
+use crate::service::{Admit, ReplicaOf, Service};
 use crate::threads::DiskThreads;
 use crate::threads::cpu_wait::CpuMonitor;
 use crate::threads::handshake_thread;
@@ -184,10 +185,15 @@ async fn load_node<S: Service>(
     let expected_outputs = (replica_config.build.as_ref())
         .zip(directory.raft_state.as_ref())
         .and_then(|(build, disk)| ExpectedOutputs::of_earlier_build(build, disk));
+    let origin = cluster_origin(restored, config);
+    if directory.raft_state.is_none() {
+        mark_new_cluster::<S>(config, &origin, files.clone()).await?;
+    }
+
     let start = StartParams {
         member: directory.member,
         boot: directory.boot,
-        origin: cluster_origin(restored, config),
+        origin,
         disk: directory.raft_state.take(),
     };
     let replica = Replica::start(replica_config, start, backend)?;
@@ -198,6 +204,24 @@ async fn load_node<S: Service>(
         is_restored,
         expected_outputs,
     })
+}
+
+/// Records whether the cluster that this node is about to bootstrap starts with authentication.
+async fn mark_new_cluster<S: Service>(
+    config: &NodeConfig,
+    origin: &ClusterOrigin,
+    files: WatchedFiles,
+) -> Result<(), StartError> {
+    let requires_tls = config.tls_dir.is_some() && !config.tls_migrate;
+    let is_set =
+        S::Rules::HAS_USERS && requires_tls && matches!(origin, ClusterOrigin::Bootstrap(_));
+
+    let dir = config.data_dir.clone();
+    let write_task =
+        tokio::task::spawn_blocking(move || NewClusterMarker::write(&files, &dir, is_set));
+    Ok(write_task
+        .await
+        .map_err(|error| StartError::Thread(io::Error::other(error)))??)
 }
 
 /// Replays the log after an upgrade, and rejects a build that changes the outputs of old commands.

@@ -24,6 +24,7 @@ mod launch;
 mod leadership;
 mod lifecycle;
 pub mod monitoring;
+mod new_cluster_marker;
 mod node_control;
 mod node_loop;
 mod peers;

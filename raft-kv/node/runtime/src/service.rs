@@ -140,6 +140,9 @@ pub struct Context<'a, S: Service> {
     pub scheduler: &'a Scheduler,
     /// The time at which this round must stop working on client requests.
     pub deadline: Instant,
+    /// Whether this node has bootstrapped its cluster with TLS. A service with users must then
+    /// enable authentication. False from the round after it has, or has found the state in use.
+    pub is_new_tls_cluster: bool,
 }
 
 impl<'a, S: Service> Context<'a, S> {
@@ -149,6 +152,7 @@ impl<'a, S: Service> Context<'a, S> {
             replica,
             scheduler,
             deadline,
+            is_new_tls_cluster: false,
         }
     }
 

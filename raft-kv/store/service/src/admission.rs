@@ -106,6 +106,16 @@ impl Admit for KvRules {
             })?;
         }
 
+        // Any known user may grant leases, but `monitor` and `backup` could only use them up. This
+        // is no rule of `apply`, because old log entries must keep their effect.
+        if let Request::Write(command) = request
+            && let Some(Operation::Grant(_)) = command.operation
+            && rules.is_auth_enabled()
+            && rules.is_read_only_built_in(&caller.user)
+        {
+            return Err(rules.denial(&caller.user, Requirement::Admin).into());
+        }
+
         // Check a write as the user in its command, because the node's own client has no user on
         // its connection. Its test write has no operation and no user, and counts as the node's.
         let user = match request {

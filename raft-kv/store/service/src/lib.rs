@@ -21,6 +21,7 @@ mod admission;
 mod config;
 mod evicted_value_reads;
 mod fair_queue;
+mod initial_access;
 mod long_running_reads;
 mod long_running_writes;
 mod metrics;

@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::marker::PhantomData;
 use std::sync::OnceLock;
 
+use raft_core::RoleName;
 use raft_kv_api::{Kv, KvReply, NodeStatus, Reply, RequestError};
 use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::HistoryConfig;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 use crate::admission::{KvRules, WatchRequest};
 use crate::config::StoreConfig;
 use crate::evicted_value_reads::{EvictedRead, EvictedReads};
+use crate::initial_access::InitialAccess;
 use crate::long_running_reads::LongReads;
 use crate::long_running_writes::LongWrites;
 use crate::metrics::StoreMetrics;
@@ -47,6 +49,7 @@ pub struct KvService<M = Sessions<Store>> {
     long_reads: LongReads,
     evicted_reads: EvictedReads,
     long_writes: LongWrites,
+    initial_access: InitialAccess,
     machine: PhantomData<M>,
 }
 
@@ -86,6 +89,7 @@ impl<M: HoldsStore> KvService<M> {
             long_reads: LongReads::default(),
             evicted_reads: EvictedReads::default(),
             long_writes: LongWrites::default(),
+            initial_access: InitialAccess::new(),
             machine: PhantomData,
         }
     }
@@ -185,6 +189,9 @@ where
         if store.may_reach_quota(self.state_max) {
             enforce_storage_quota(batch, store, &context.view(), self.state_max);
         }
+        if awaits_initial_access(context) {
+            self.initial_access.propose(batch, &context.view());
+        }
     }
 
     fn serve_read(
@@ -193,6 +200,11 @@ where
         context: &mut Context<'_, Self>,
     ) -> Option<PendingRead<KvRules>> {
         let view = context.view();
+        // The state would still say that authentication is disabled.
+        if view.role == RoleName::Leader && awaits_initial_access(context) {
+            return Some(pending);
+        }
+
         let scheduler = context.scheduler;
         let deadline = context.deadline;
         self.serve_or_defer_read(pending, context.backend_mut(), view, scheduler, deadline)
@@ -246,7 +258,11 @@ where
         let view = context.view();
         let store = context.backend().store();
         let archive = context.backend().archive();
-        let rules = store.rules();
+        let rules = if awaits_initial_access(context) {
+            &self.initial_access.rules
+        } else {
+            store.rules()
+        };
         self.long_reads
             .start_thread_if_idle(store, archive, view, scheduler);
 
@@ -320,4 +336,12 @@ where
             StoreMetrics::collect(backend, size, self.watch_streams.watch_count()).gauges();
         ServiceMetrics { size, gauges }
     }
+}
+
+/// Whether the cluster is new, and has yet to enable authentication. A store that was used without
+/// it keeps that setting: its first leader accepted plaintext, or ran an older release.
+fn awaits_initial_access<M: HoldsStore, S: Service<Backend = StoreBackend<M>>>(
+    context: &Context<'_, S>,
+) -> bool {
+    context.is_new_tls_cluster && context.backend().store().is_unused()
 }

@@ -7,7 +7,7 @@ use raft_core::Index;
 use raft_kv_api::access::{Denied, check_name};
 use raft_kv_api::{AccessReply, CommandReply, LeaseId, LeaseInfo, Operation, Rejection, Revoke};
 
-use super::Store;
+use super::{FIRST_REVISION, Store};
 use crate::access::AccessRules;
 use crate::access::required_permissions::{self, Requirement, RequirementCheck};
 use crate::command::{self, Origin};
@@ -45,6 +45,11 @@ impl Store {
     /// date.
     pub fn is_established_leader(&self) -> bool {
         self.lessor.leader_term().is_some()
+    }
+
+    /// Whether no key and no access document was ever written, and no lease exists.
+    pub fn is_unused(&self) -> bool {
+        self.revision == FIRST_REVISION && self.rules.version() == 0 && self.lease_count() == 0
     }
 
     /// Disables authentication, for an operator who restores a backup and so has the data anyway.

@@ -153,8 +153,9 @@ impl Store {
             .timeout(HANG_TIMEOUT);
         if tls_dir.is_some() {
             admin.put(SECRET_KEY, sender.secret()).await.unwrap();
+            let version = admin.access().await.unwrap().version;
             admin
-                .set_access(0, &access_with_authentication(sender))
+                .set_access(version, &access_with_limited_user(sender))
                 .await
                 .unwrap();
         }
@@ -226,7 +227,7 @@ impl Store {
     }
 }
 
-fn access_with_authentication(sender: Sender) -> Access {
+fn access_with_limited_user(sender: Sender) -> Access {
     let grant = |prefix: &'static str| KeyGrant {
         permissions: Permissions::ReadWrite,
         keys: KeyRange::Prefix(prefix.into()),
@@ -248,11 +249,9 @@ fn access_with_authentication(sender: Sender) -> Access {
         ..User::default()
     };
 
-    Access {
-        auth_enabled: true,
-        users: [(name.into(), user)].into(),
-        ..Access::default()
-    }
+    let mut access = Access::for_new_cluster();
+    access.users.insert(name.into(), user);
+    access
 }
 
 fn tls_config(dir: &Path) -> ClientConfig {

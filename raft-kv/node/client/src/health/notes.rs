@@ -86,8 +86,15 @@ impl<E: AppError> Overview<E> {
         notes
     }
 
+    /// `None` without a leader, and where users are neither defined nor possible.
     fn access_mode(&self) -> Option<AccessMode> {
-        self.leader()?.access
+        let leader = self.leader()?;
+        match leader.access {
+            None if leader.store.is_some() && leader.certificate_days.is_some() => {
+                Some(AccessMode::AuthDisabled)
+            }
+            mode => mode,
+        }
     }
 
     /// Like [`notes`](Self::notes), but only those that need an operator's attention.
@@ -117,9 +124,11 @@ impl<E: AppError> Overview<E> {
             }
         });
 
-        let open_access = (self.access_mode() == Some(AccessMode::AuthDisabled)).then_some(
-            "authentication is disabled (access is open): any certificate or token has full access",
-        );
+        let open_access = (self.access_mode() == Some(AccessMode::AuthDisabled)).then(|| {
+            advisor.advise(ProblemKind::AccessOpen.with_text(
+                "authentication is disabled (access is open): any certificate or token has full access",
+            ))
+        });
 
         let replacement_problems = self.standby_replacement_problems();
         lines
@@ -127,7 +136,7 @@ impl<E: AppError> Overview<E> {
             .chain(replacement_problems.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
             .chain(self.mixed_releases_note())
-            .chain(open_access.map(str::to_owned))
+            .chain(open_access.as_ref().map(Problem::to_string))
             .collect()
     }
 
@@ -202,9 +211,23 @@ fn format_node_names<E: AppError>(members: &[&Member<E>]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raft_node_protocol::StoreCounts;
+
     use super::*;
     use crate::failure::EndpointState;
     use crate::health::testing::{healthy_overview, status_mut};
+
+    #[test]
+    fn store_with_tls_and_without_users_is_reported_as_open() {
+        let mut overview = healthy_overview();
+        status_mut(&mut overview, 1).certificate_days = Some(300);
+        status_mut(&mut overview, 1).store = None;
+        assert_eq!(overview.warnings(Advisor::default()), Vec::<String>::new());
+
+        status_mut(&mut overview, 1).store = Some(StoreCounts::default());
+        let warnings = overview.warnings(Advisor::default()).concat();
+        assert!(warnings.ends_with("has full access"), "{warnings}");
+    }
 
     #[test]
     fn notes_name_the_nodes_that_block_a_version_upgrade() {

@@ -54,6 +54,7 @@ use crate::clients::{Clients, ConnectionCloser};
 use crate::cluster_retirement::RetirementNotifiers;
 use crate::lifecycle::StopStep;
 use crate::monitoring::{Liveness, StateSize};
+use crate::new_cluster_marker::NewClusterMarker;
 use crate::peers::Peers;
 use crate::port::Port;
 use crate::port::handshake::{HandshakePolicy, is_duplicate_process_refusal};
@@ -146,6 +147,7 @@ pub(crate) struct NodeLoop<S: Service> {
     corrupt_files: CorruptFiles,
     disk_watchdog: DiskWatchdog,
     verdict_markers: VerdictMarkers,
+    new_cluster_marker: NewClusterMarker,
     health: HealthTracker,
     inbound_peers: InboundPeers,
     loop_metrics: LoopMetrics,
@@ -171,6 +173,7 @@ impl<S: Service> NodeLoop<S> {
                 &mut components.corruption_at_start,
             )),
             verdict_markers: VerdictMarkers::open(&components.data_dir, &mut components.replica),
+            new_cluster_marker: NewClusterMarker::open(&components.data_dir),
             node: components,
             round: Round {
                 local_events: Vec::new(),
@@ -535,6 +538,8 @@ impl<S: Service> NodeLoop<S> {
             files,
             ..
         } = &mut self.node;
+        self.new_cluster_marker
+            .update(replica, outcome.access, files);
         clients.publish_state(replica, outcome, availability);
         if replica.has_caught_up() {
             clients.mark_caught_up();
@@ -555,11 +560,13 @@ impl<S: Service> NodeLoop<S> {
     /// Borrows the service together with its context for this round.
     fn service_with_context(&mut self) -> (&mut S, Context<'_, S>) {
         let scheduler = &self.node.clients.scheduler;
-        let context = Context::new(
+        let is_new_tls_cluster = self.new_cluster_marker.applies_to(&self.node.replica);
+        let mut context = Context::new(
             &mut self.node.replica,
             scheduler,
             self.round.client_deadline,
         );
+        context.is_new_tls_cluster = is_new_tls_cluster;
         (&mut self.node.service, context)
     }
 

@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ADMIN, ROOT, TokenHash, check_name};
+use super::{ADMIN, BACKUP, MONITOR, ROOT, TokenHash, check_name};
 use crate::wire::{DecodeError, packed};
 use crate::{KeyRange, RequestError, validate_range};
 
@@ -170,6 +170,34 @@ impl Permissions {
 }
 
 impl Access {
+    /// The document with which a new cluster with TLS starts. Authentication is enabled, and there
+    /// are two users besides `admin`: `monitor` has no grants, and `backup` may read all keys,
+    /// which a backup requires.
+    #[must_use]
+    pub fn for_new_cluster() -> Self {
+        let read_all = KeyGrant {
+            permissions: Permissions::Read,
+            keys: KeyRange::Prefix(Bytes::new()),
+        };
+        let backup = User {
+            grants: vec![read_all],
+            ..User::default()
+        };
+        Self {
+            auth_enabled: true,
+            users: [(MONITOR.into(), User::default()), (BACKUP.into(), backup)].into(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether a name is taken, so that adding a user with it must fail. A script that sets up a
+    /// cluster may add the users of [a new cluster](Self::for_new_cluster), while they are unchanged.
+    #[must_use]
+    pub fn is_user_name_taken(&self, name: &str) -> bool {
+        let existing = self.users.get(name);
+        existing.is_some() && existing != Self::for_new_cluster().users.get(name)
+    }
+
     /// Encodes the document. Equal documents have equal bytes.
     pub fn encode(&self) -> Bytes {
         packed::pack_contiguous(self)

@@ -46,6 +46,10 @@ impl KeySet {
         Self { intervals }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.intervals.is_empty()
+    }
+
     /// The end of the interval that contains a key. `None` if no interval contains it, and
     /// `Some(None)` if the interval is unbounded.
     fn end_of_interval_containing(&self, key: &[u8]) -> Option<Option<&Bytes>> {

@@ -71,7 +71,7 @@ pub struct AccessRules {
 }
 
 impl Default for AccessRules {
-    /// The rules of a new cluster: authentication is disabled, and there are no users.
+    /// The rules of an empty store: authentication is disabled, and there are no users.
     fn default() -> Self {
         Self::new(0, Access::default(), 0)
     }
@@ -113,6 +113,12 @@ impl AccessRules {
             now_ms: AtomicU64::new(now_ms),
             unauthorized: Mutex::default(),
         }
+    }
+
+    /// The rules of [`Access::for_new_cluster`], before the store has applied that document.
+    #[must_use]
+    pub fn for_new_cluster() -> Self {
+        Self::new(0, Access::for_new_cluster(), 0)
     }
 
     /// Rules with authentication enabled and no users: nodes and `admin` may do everything, and
@@ -171,6 +177,17 @@ impl AccessRules {
     #[must_use]
     pub fn is_admin(&self, user: &[u8]) -> bool {
         user == ADMIN.as_bytes() || self.root_users.contains(user)
+    }
+
+    /// Whether a user is `monitor` or `backup`, and was given no permission to write.
+    #[must_use]
+    pub fn is_read_only_built_in(&self, user: &[u8]) -> bool {
+        let cannot_write = |granted: &Vec<Arc<GrantedKeys>>| {
+            granted.iter().all(|key_sets| key_sets.write.is_empty())
+        };
+        (user == MONITOR.as_bytes() || user == BACKUP.as_bytes())
+            && !self.is_admin(user)
+            && self.users.get(user).is_some_and(cannot_write)
     }
 
     /// Whether a user was removed, and not added again. Such a user may do nothing, even while
@@ -248,7 +265,7 @@ impl AccessRules {
             // Reject a certificate with the name of a removed user, even if the name is in use
             // again.
             None if self.is_listed_as_removed(&caller.user) => false,
-            None if caller.by_common_name => !self.is_admin(&caller.user),
+            None if caller.by_common_name => self.allows_common_name(&caller.user),
             // A client without TLS has no user. It is accepted only while authentication is
             // disabled.
             None => !(caller.user.is_empty() && self.is_auth_enabled()),
@@ -258,6 +275,15 @@ impl AccessRules {
         } else {
             Err(RequestError::Unauthenticated)
         }
+    }
+
+    /// Whether a common name may identify a user. A company's CA may issue any such name, so it gets
+    /// neither full access, nor the grant on all keys with which `backup` starts.
+    fn allows_common_name(&self, user: &[u8]) -> bool {
+        let is_built_in_backup = user == BACKUP.as_bytes()
+            && self.is_auth_enabled()
+            && !self.access.is_user_name_taken(BACKUP);
+        !self.is_admin(user) && !is_built_in_backup
     }
 
     /// Checks that a user meets all requirements that `visit_requirements` lists for a request.

@@ -83,6 +83,12 @@ pub(crate) fn check(seed: u64) -> Result<()> {
     })
     .context("the store")?;
 
+    println!("\nUpgrade the store without authentication");
+    with_temporary_folder(seed, |folder| {
+        upgrade_open_store(&old.store, &new.store, folder, seed)
+    })
+    .context("the store without authentication")?;
+
     for (name, flag) in [("a State", None), ("a Database", Some("--database"))] {
         println!("\nUpgrade {name}");
         with_temporary_folder(seed, |folder| {
@@ -132,6 +138,39 @@ fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Re
         "a key with a lease has changed from {before} to {after}"
     );
     cluster.finish()
+}
+
+/// Upgrades a store without users, in which every certificate must keep its full access.
+fn upgrade_open_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Result<()> {
+    let mut cluster = Cluster::bootstrap(old.clone(), Vec::new(), &["web"], folder, seed)?;
+    let old_client = cluster.client("web");
+    cluster.binaries = new.clone();
+
+    // The store is still unused while the first new node leads, as that of a new cluster would be.
+    upgrade_and_lead(&mut cluster, 1)?;
+    let writers = Writers::start(&old_client, "old/", 1)?;
+    upgrade_and_lead(&mut cluster, 2)?;
+    upgrade_and_lead(&mut cluster, 3)?;
+
+    let verdict = writers.check(&cluster.client("web"))?;
+    ensure!(
+        verdict.unknown + verdict.rejected == 0,
+        "writes have failed: {verdict:?}"
+    );
+    let access = cluster.admin("access show")?;
+    ensure!(
+        access.get("version") == Some(&0.into()),
+        "the upgrade has changed the users: {access}"
+    );
+    cluster.finish()
+}
+
+fn upgrade_and_lead(cluster: &mut Cluster, id: u8) -> Result<()> {
+    cluster.announce(&format!("upgrade n{id}"));
+    cluster.stop(id)?;
+    cluster.start(id)?;
+    cluster.wait_healthy()?;
+    cluster.make_leader(id)
 }
 
 /// Upgrades the application. `flag` selects where it keeps its data.
