@@ -99,6 +99,25 @@ groups:
           summary: "{{ $labels.instance }} cannot use its new certificates"
           description: "The node keeps using its old certificates until they expire. `raft-cli status` says what is wrong with the files."
 
+      - alert: RaftKvClientExpires
+        expr: max by (job, cluster, credential) (raft_kv_clients_expiring{job="etcd-raft-kv"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the {{ $labels.credential }} of a client expires soon"
+          description: "Once it expires, the client cannot connect. `raft-cli status` names the users."
+
+      - alert: RaftKvSecuritySettingsDiffer
+        # The settings also differ while an operator changes one node after the other.
+        expr: >-
+          min by (job, cluster, setting) (raft_kv_security_setting{job="etcd-raft-kv"})
+          != max by (job, cluster, setting) (raft_kv_security_setting{job="etcd-raft-kv"})
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.setting }} differs between the nodes"
+          description: "Who may connect, or what the audit log records, now depends on the node. `raft-cli status` names the nodes."
+
       - alert: RaftKvStateFullSoon
         expr: raft_kv_state_bytes{job="etcd-raft-kv"} > 0.8 * raft_kv_state_limit_bytes{job="etcd-raft-kv"}
         for: 5m

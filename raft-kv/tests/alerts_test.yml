@@ -32,6 +32,11 @@ tests:
       - {series: 'raft_kv_disk_hanging_seconds{job="etcd-raft-kv", instance="a"}', values: '0x120'}
       - {series: 'raft_kv_task_failing{job="etcd-raft-kv", instance="a", task="send"}', values: '0x120'}
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="send"}', values: '0x90 1x30'}
+      - {series: 'raft_kv_clients_expiring{job="etcd-raft-kv", instance="a", credential="token"}', values: '0x120'}
+      # A rolling change of the CAs, and another cluster with its own CA.
+      - {series: 'raft_kv_security_setting{job="etcd-raft-kv", instance="a", setting="ca.crt"}', values: '7x80 8x40'}
+      - {series: 'raft_kv_security_setting{job="etcd-raft-kv", instance="b", setting="ca.crt"}', values: '7x110 8x10'}
+      - {series: 'raft_kv_security_setting{job="etcd-raft-kv", cluster="other", instance="c", setting="ca.crt"}', values: '9x120'}
       # A quick repair.
       - {series: 'raft_kv_damaged_files{job="etcd-raft-kv", instance="a"}', values: '0x93 1x7 0x18'}
     alert_rule_test: &silent
@@ -49,6 +54,8 @@ tests:
       - {eval_time: 100m, alertname: RaftKvDiskFullSoon}
       - {eval_time: 100m, alertname: RaftKvCertificateExpires}
       - {eval_time: 100m, alertname: RaftKvCertificatesFailed}
+      - {eval_time: 100m, alertname: RaftKvClientExpires}
+      - {eval_time: 100m, alertname: RaftKvSecuritySettingsDiffer}
       - {eval_time: 100m, alertname: RaftKvStateFullSoon}
       - {eval_time: 100m, alertname: RaftKvStateFull}
       - {eval_time: 100m, alertname: RaftKvShareUsedSoon}
@@ -101,6 +108,10 @@ tests:
       - {series: 'raft_kv_diverged_members{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_state_not_comparable{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_clients_waiting{job="etcd-raft-kv", instance="a"}', values: '5x3000'}
+      - {series: 'raft_kv_clients_expiring{job="etcd-raft-kv", instance="a", credential="token"}', values: '1x3000'}
+      - {series: 'raft_kv_clients_expiring{job="etcd-raft-kv", instance="b", credential="token"}', values: '1x3000'}
+      - {series: 'raft_kv_security_setting{job="etcd-raft-kv", instance="a", setting="audit_log"}', values: '1x3000'}
+      - {series: 'raft_kv_security_setting{job="etcd-raft-kv", instance="b", setting="audit_log"}', values: '0x3000'}
       # A single failure.
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="files"}', values: '0x2951 1x48'}
     promql_expr_test:
@@ -124,6 +135,8 @@ tests:
           - {labels: '{alertname="RaftKvTaskFailing"}', value: 3}
           - {labels: '{alertname="RaftKvCertificateExpires"}', value: 1}
           - {labels: '{alertname="RaftKvCertificatesFailed"}', value: 1}
+          - {labels: '{alertname="RaftKvClientExpires"}', value: 1}
+          - {labels: '{alertname="RaftKvSecuritySettingsDiffer"}', value: 1}
           - {labels: '{alertname="RaftKvStateFullSoon"}', value: 1}
           - {labels: '{alertname="RaftKvStateFull"}', value: 1}
           - {labels: '{alertname="RaftKvShareUsedSoon"}', value: 1}

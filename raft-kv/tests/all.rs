@@ -42,6 +42,7 @@ mod limits;
 mod log_command;
 mod metrics;
 mod multi_region_load;
+#[cfg(feature = "tls")]
 mod new_cluster_access;
 mod node_embedded;
 mod node_snapshots;
@@ -53,6 +54,8 @@ mod replica_divergence;
 #[cfg(feature = "tls")]
 mod retirement;
 mod scrub;
+#[cfg(all(feature = "tls", feature = "etcd"))]
+mod security_decay;
 mod serve_binary;
 mod serve_clients;
 mod serve_cluster;

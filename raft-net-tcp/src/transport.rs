@@ -3,6 +3,7 @@
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -163,6 +164,7 @@ impl Transport for Plain {
 pub struct Certificate {
     names: Arc<[String]>,
     common_name: Option<Arc<str>>,
+    renewal_period: Option<Range<u64>>,
     is_for: Arc<dyn Fn(&str) -> bool + Send + Sync>,
     /// A counter that rises when a CA is removed.
     ca_removals: watch::Receiver<u64>,
@@ -179,6 +181,7 @@ impl Certificate {
         Certificate {
             names: names.into_iter().collect(),
             common_name: None,
+            renewal_period: None,
             is_for: Arc::new(is_for),
             ca_removals,
         }
@@ -197,6 +200,21 @@ impl Certificate {
     /// it.
     pub fn common_name(&self) -> Option<&str> {
         self.common_name.as_deref()
+    }
+
+    /// Sets the [renewal period](Self::renewal_period).
+    #[must_use]
+    pub fn with_renewal_period(self, renewal_period: Option<Range<u64>>) -> Certificate {
+        Certificate {
+            renewal_period,
+            ..self
+        }
+    }
+
+    /// The time in which the certificate is still valid, but should have been renewed, as Unix
+    /// times in seconds. None if it does not expire.
+    pub fn renewal_period(&self) -> Option<Range<u64>> {
+        self.renewal_period.clone()
     }
 
     /// Whether the certificate is valid for the node with the id `node`.

@@ -28,7 +28,6 @@ const RECOVER_ADVICE: &str = "stop all nodes and give their data directories to 
 fn for_store(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
         ProblemKind::AwaitsVoters => "--survey-timeout limits this wait".into(),
-        ProblemKind::CommonNameIgnored => "to accept it, use --common-name-users".into(),
         ProblemKind::QuorumWiped => {
             format!("for disaster recovery, {RECOVER_ADVICE}; see docs/operations/recovery.md")
         }
@@ -56,15 +55,6 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
         ProblemKind::HistoryNearLimit => "use `raft-cli compact` or --history-max".into(),
         ProblemKind::AlarmRaised => "`etcdctl alarm disarm` ends it".into(),
         ProblemKind::BackupNeedsMajority => "use `raft-kv recover`".into(),
-        ProblemKind::NeedsTlsEverywhere => {
-            "start all nodes with --tls-dir and without --tls-migrate".into()
-        }
-        ProblemKind::AccessOpen => "add your users, and run `raft-cli access close`".into(),
-        ProblemKind::NeedsTls => "for TLS, start this node with --tls-dir".into(),
-        ProblemKind::TlsMigration => {
-            "when all clients use TLS, restart this node without --tls-migrate".into()
-        }
-        ProblemKind::TlsMismatch => "check --tls-dir of both nodes".into(),
         ProblemKind::InitialMembersDiffer => "check --cluster".into(),
         ProblemKind::RestoredDifferently => {
             "give `raft-kv restore` the same file, --revision-jump, --open-access and --keep-leases"
@@ -103,6 +93,26 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             let start = serve_command(*node, address, " --join", *tls);
             format!("run {start}{}", promote_advice(*node, *promotable))
         }
+        _ => return for_security_of_store(kind),
+    })
+}
+
+fn for_security_of_store(kind: &ProblemKind) -> Option<String> {
+    Some(match kind {
+        ProblemKind::CommonNameIgnored => "to accept it, use --common-name-users".into(),
+        ProblemKind::NeedsTlsEverywhere => {
+            "start all nodes with --tls-dir and without --tls-migrate".into()
+        }
+        ProblemKind::AccessOpen => "add your users, and run `raft-cli access close`".into(),
+        ProblemKind::TokensExpire => {
+            "create a new one for the client, and revoke the old one, with `raft-cli user token`"
+                .into()
+        }
+        ProblemKind::NeedsTls => "for TLS, start this node with --tls-dir".into(),
+        ProblemKind::TlsMigration => {
+            "when all clients use TLS, restart this node without --tls-migrate".into()
+        }
+        ProblemKind::TlsMismatch => "check --tls-dir of both nodes".into(),
         _ => return for_any_application(kind),
     })
 }
@@ -131,6 +141,10 @@ fn for_any_application(kind: &ProblemKind) -> Option<String> {
         ProblemKind::DetailsInStatus => "see `raft-cli status`".into(),
         ProblemKind::NeedsUpgrade => "`raft-cli status` names the nodes to upgrade".into(),
         ProblemKind::CertificateExpires => "renew it with `raft-cli certs node`".into(),
+        ProblemKind::ClientCertificatesExpire => {
+            "renew it, and restart a client that keeps its connection".into()
+        }
+        ProblemKind::SecuritySettingDiffers => "make it equal on all nodes".into(),
         ProblemKind::InitialMembersOutdated => format!(
             "use `raft-cli member add` or `raft-cli member update`; \
             without a quorum, first restart the nodes with {DIAL_OVERRIDE_OPTION}"

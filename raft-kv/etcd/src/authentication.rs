@@ -4,6 +4,7 @@
 //! the user's own client, so the nodes enforce the permissions.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -73,6 +74,9 @@ type ClientFactory = dyn Fn(&Identity) -> Option<Client> + Send + Sync;
 /// A callback that checks the host name of a request. The error says which host names are known.
 type HostCheck = dyn Fn(&Uri, &HeaderMap) -> Result<(), &'static str> + Send + Sync;
 
+/// A callback that logs a failed login with its user, its address and the reason.
+type FailedLoginLog = dyn Fn(Option<&str>, Option<IpAddr>, &str) + Send + Sync;
+
 /// The callbacks through which the front end asks its node about users, tokens and TLS.
 pub struct AuthCallbacks {
     /// Checks that a request is for a host name that belongs to the node.
@@ -84,6 +88,8 @@ pub struct AuthCallbacks {
     pub admits_user: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
     /// Whether a token is valid now.
     pub is_token_valid: Box<dyn Fn(&Token) -> bool + Send + Sync>,
+    /// Logs a failed login, at a bounded rate.
+    pub log_failed_login: Box<FailedLoginLog>,
     /// Finds the salt of a user's password.
     pub password_salt: Arc<PasswordSaltLookup>,
     /// Whether authentication is enabled, so that users have only the permissions granted to them.
@@ -117,11 +123,15 @@ impl AuthCallbacks {
         }
 
         let may_lack_users = (self.may_lack_users)();
-        let denied = |error| if may_lack_users { CATCHING_UP } else { error };
+        let denied = |user, reason, error| {
+            (self.log_failed_login)(user, connection.remote_ip, reason);
+            if may_lack_users { CATCHING_UP } else { error }
+        };
         let Some(token) = token else {
             let (user, caller) = connection.certificate_user().ok_or(USER_NAME_EMPTY)?;
             if !(self.admits_user)(caller) {
-                return Err(denied(PERMISSION_DENIED));
+                let reason = "the user of the certificate is unknown, or was removed";
+                return Err(denied(Some(user.as_str()), reason, PERMISSION_DENIED));
             }
             return Ok(if caller.by_common_name {
                 Identity::CommonName(user.clone())
@@ -133,11 +143,18 @@ impl AuthCallbacks {
         let text = token.to_str().unwrap_or_default();
         let token = Token::parse(text.strip_prefix("Bearer ").unwrap_or(text));
         // An invalid token is rejected, even if the certificate is valid.
-        match token {
-            Some(token) if (self.is_token_valid)(&token) => Ok(Identity::Token(token)),
-            Some(_) => Err(denied(INVALID_TOKEN)),
-            None => Err(INVALID_TOKEN),
+        let Some(token) = token else {
+            (self.log_failed_login)(None, connection.remote_ip, "the token is malformed");
+            return Err(INVALID_TOKEN);
+        };
+        if !(self.is_token_valid)(&token) {
+            return Err(denied(
+                Some(token.user()),
+                "the token is not valid",
+                INVALID_TOKEN,
+            ));
         }
+        Ok(Identity::Token(token))
     }
 }
 
@@ -373,16 +390,19 @@ async fn log_in(
         Some(token) if token.user() == name && (login.is_token_valid)(&token) => Some(token),
         Some(_) if may_lack_users => return Err(CATCHING_UP),
         Some(_) => None,
-        None => password::verify_password(&call, name, password).await?,
+        None => password::verify_password(&call, name.clone(), password).await?,
     };
 
     let Some(token) = token else {
         // Tell the client if authentication is disabled, so that it continues without a token.
-        return Err(if (login.is_auth_enabled)() {
-            AUTH_FAILED
-        } else {
-            AUTH_NOT_ENABLED
-        });
+        if !(login.is_auth_enabled)() {
+            return Err(AUTH_NOT_ENABLED);
+        }
+        // Name only a user that has a password, because people type passwords in place of names.
+        let user = (login.password_salt)(&name).map(|_| name.as_str());
+        let reason = "the user name or the password is wrong";
+        (login.log_failed_login)(user, call.connection.remote_ip, reason);
+        return Err(AUTH_FAILED);
     };
 
     // Restart the default timeout, because the password check may have used it up.
@@ -456,6 +476,7 @@ mod tests {
             may_lack_users: Box::new(|| false),
             admits_user: Box::new(|_| true),
             is_token_valid: Box::new(move |token| *token == valid_token),
+            log_failed_login: Box::new(|_, _, _| {}),
             password_salt: Arc::new(|_| None),
             is_auth_enabled: Box::new(|| true),
             accepts_plaintext: Box::new(move || accepts_plaintext.load(Ordering::Relaxed)),

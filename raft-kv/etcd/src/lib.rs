@@ -512,6 +512,15 @@ impl FrontEnd {
             Err(rejection) if rejection == USER_NAME_EMPTY && method == AUTH_STATUS_METHOD => {
                 Ok(None)
             }
+            Err(rejection) if rejection == USER_NAME_EMPTY => {
+                let reason = "the client has no token, and no certificate that names a user";
+                (self.clients.auth_callbacks().log_failed_login)(
+                    None,
+                    connection.remote_ip,
+                    reason,
+                );
+                Err(rejection)
+            }
             Err(rejection) if rejection == CATCHING_UP => {
                 Err(method_dispatch::retry_elsewhere_error(method, rejection))
             }

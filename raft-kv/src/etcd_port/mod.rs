@@ -32,7 +32,7 @@ use raft_node_http::{
 use raft_node_protocol::Availability;
 use raft_node_runtime::ClusterView;
 use raft_node_runtime::monitoring::MonitorRequest;
-use raft_node_runtime::{HandshakePolicy, HttpPort, NodeSecurity};
+use raft_node_runtime::{FailedLogin, HandshakePolicy, HttpPort, NodeSecurity};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, info};
@@ -151,6 +151,7 @@ impl EtcdHandler {
         let hosts = site.hosts().clone();
         let handshake_for_users = handshake.clone();
         let handshake_for_startup = handshake.clone();
+        let handshake_for_log = handshake.clone();
 
         // Pass callbacks, because their results change while the node runs, and the etcd crate does
         // not know the node's types.
@@ -165,6 +166,13 @@ impl EtcdHandler {
             may_lack_users: Box::new(move || handshake_for_startup.may_lack_users()),
             admits_user: Box::new(move |caller| handshake_for_users.is_authenticated(caller)),
             is_token_valid: Box::new(move |token| handshake.is_valid_token(token)),
+            log_failed_login: Box::new(move |user, remote, reason| {
+                handshake_for_log.log_failed_login(FailedLogin {
+                    user,
+                    remote,
+                    reason,
+                });
+            }),
             password_salt: self.password_salt.clone(),
             is_auth_enabled: Box::new(move || security_for_auth.is_auth_enabled()),
             accepts_plaintext: Box::new(move || security_for_plaintext.accepts_plaintext()),
@@ -294,7 +302,8 @@ async fn serve_page(
             .replace_password_with_token(request.headers_mut(), &client)
             .await;
     }
-    site.respond(&request, &client.security, has_slot).await
+    site.respond(&request, &client.security, client.remote_ip, has_slot)
+        .await
 }
 
 /// Creates the state that all requests of one connection share.
@@ -310,8 +319,7 @@ fn new_client_connection(
         ClientConnection::new(security, shutdown, is_authenticated, group, &etcd.budgets);
 
     // Password checks are queued fairly by IP address.
-    let remote = connection.stream.get_mut().socket().remote();
-    client.remote_ip = remote.map(|remote| remote.ip());
+    client.remote_ip = connection.remote_ip();
     Arc::new(client)
 }
 
@@ -366,11 +374,13 @@ async fn serve(
     let connection = builder.serve_connection(TokioIo::new(batches.stream()), service);
     tokio::pin!(connection);
 
+    let certificates = &site.security().client_certificates;
     tokio::select! {
         // Ignore a connection error, because it only affects this client.
         () = batches.serve(connection.as_mut()) => return,
         _ = shutdown.changed() => {}
         () = wait_until_security_outdated(site.security(), &client.security) => {}
+        _ = certificates.follow(&client.security, client.remote_ip) => {}
         () = client.wait_for_unauthenticated_requests(UNAUTHENTICATED_REQUESTS_MAX) => {}
         () = group.wait_until_displaced() => return,
         () = client.wait_until_stalled(&written) => {

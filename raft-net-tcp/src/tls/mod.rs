@@ -8,6 +8,7 @@ mod certificate_set;
 mod chain_length_limit;
 mod errors;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -177,6 +178,13 @@ impl Tls {
             .min()
     }
 
+    /// A checksum of the CAs that this side trusts. Their order and repetitions do not count.
+    pub fn authorities_checksum(&self) -> u32 {
+        let set = self.certificate_set();
+        let authorities: BTreeSet<&[u8]> = set.authorities.iter().map(AsRef::as_ref).collect();
+        authorities.into_iter().fold(0, crc32c::crc32c_append)
+    }
+
     /// Why peers would reject the certificate of this side, if their clocks show `now`. None if
     /// they accept it.
     pub fn rejection_reason(&self, now: SystemTime) -> Option<String> {
@@ -228,6 +236,9 @@ fn certificate_from_der(
         .as_ref()
         .and_then(|info| info.common_name.as_deref())
         .map(Arc::from);
+    let renewal_period = info
+        .as_ref()
+        .map(|info| info.renewal_deadline()..info.expiry);
     let names = info.map(|info| info.names).unwrap_or_default();
 
     let is_for = move |name: &str| {
@@ -238,7 +249,9 @@ fn certificate_from_der(
         let parsed = ParsedCertificate::try_from(&der);
         parsed.is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
     };
-    Certificate::new(names, is_for, ca_removals).with_common_name(common_name)
+    Certificate::new(names, is_for, ca_removals)
+        .with_common_name(common_name)
+        .with_renewal_period(renewal_period)
 }
 
 fn secured_tls_stream(stream: TlsStream<Socket>, ca_removals: watch::Receiver<u64>) -> Secured {

@@ -25,6 +25,7 @@ mod web_ui_tabs;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -79,6 +80,14 @@ pub struct Connection {
     pub stream: BufReader<Box<dyn Stream>>,
     /// Whether the connection uses TLS, and the certificate of its client.
     pub security: Security,
+}
+
+impl Connection {
+    /// The IP address of the client, if it is known.
+    pub fn remote_ip(&mut self) -> Option<IpAddr> {
+        let remote = self.stream.get_mut().socket().remote();
+        remote.map(|remote| remote.ip())
+    }
 }
 
 /// A bounded set of connections that evicts the oldest when it is full. So a new connection is
@@ -309,6 +318,7 @@ async fn serve_connection(
         async { Ok::<_, Infallible>(response.await) }
     });
 
+    let remote = connection.remote_ip();
     let Connection { stream, security } = connection;
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -325,6 +335,7 @@ async fn serve_connection(
         // Close the connection when authentication is enabled, because it may lose its permissions.
         () = site.node_security.wait_for_auth_enabled() => {}
         () = site.node_security.wait_for_node_removal(&security) => {}
+        _ = site.node_security.client_certificates.follow(&security, remote) => {}
         () = sleep(CONNECTION_LIFETIME_MAX) => {}
     }
 
@@ -346,11 +357,12 @@ fn responder(
     }
 
     let security = connection.security.clone();
+    let remote = connection.remote_ip();
     Box::new(move |request| {
         let site = site.clone();
         let security = security.clone();
         Box::pin(async move {
-            let response = site.respond(&request, &security, has_slot).await;
+            let response = site.respond(&request, &security, remote, has_slot).await;
             response.map(|body| body.map_err(Into::into).boxed_unsync())
         })
     })

@@ -1,6 +1,7 @@
 //! Routes HTTP requests: checks the rules that apply to all paths, and serves the content of each
 //! path.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use raft_node_protocol::access::{Caller, NODE, Token, may_monitor};
 use raft_node_replica::Freshness;
 use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendMonitorRequest};
 use raft_node_runtime::{
-    Cached, DiskUse, HandshakePolicy, HttpPort, NodeConfig, NodeSecurity, Service,
+    Cached, DiskUse, FailedLogin, HandshakePolicy, HttpPort, NodeConfig, NodeSecurity, Service,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -250,9 +251,10 @@ impl Site {
         self: &Arc<Self>,
         request: &Request<Incoming>,
         security: &Security,
+        remote: Option<IpAddr>,
         has_slot: bool,
     ) -> HttpResponse {
-        let mut response = match self.find_rejection_reason(request, security, has_slot) {
+        let mut response = match self.find_rejection_reason(request, security, remote, has_slot) {
             Some((status, reason)) => text_response(status, reason),
             None => match self.route(request, security).await {
                 // An unknown path gets its 404 even with a body, because that error lists the valid
@@ -314,6 +316,7 @@ impl Site {
         &self,
         request: &Request<Incoming>,
         security: &Security,
+        remote: Option<IpAddr>,
         has_slot: bool,
     ) -> Option<(StatusCode, &'static str)> {
         if let Some((prefix, reason)) = self.unsupported_prefix
@@ -335,6 +338,7 @@ impl Site {
         let is_auth_enabled = self.node_security.is_auth_enabled();
         if security.tls {
             let Some(visitor) = self.authenticate(request, security) else {
+                self.log_failed_login(request, security, remote);
                 return Some((StatusCode::UNAUTHORIZED, AUTHENTICATION_FAILED_MESSAGE));
             };
             if !self.may_view_cluster_status(&visitor)
@@ -383,6 +387,35 @@ impl Site {
             user: token.user().to_owned(),
             token: Some(token),
         })
+    }
+
+    /// Logs a request whose credential is not valid. A browser first asks without any.
+    fn log_failed_login(
+        &self,
+        request: &Request<Incoming>,
+        security: &Security,
+        remote: Option<IpAddr>,
+    ) {
+        let token;
+        let (user, reason) = if let Some(text) = request.headers().get(header::AUTHORIZATION) {
+            token = text.to_str().ok().and_then(parse_authorization_header);
+            let user = token.as_ref().map(Token::user);
+            (user, "the token or password is not valid")
+        } else if let Some(certificate) = &security.certificate {
+            let user = Caller::from_certificate(certificate).map(|(user, _)| user);
+            (
+                user,
+                "the user of the certificate is unknown, or was removed",
+            )
+        } else {
+            return;
+        };
+
+        self.handshake.log_failed_login(FailedLogin {
+            user,
+            remote,
+            reason,
+        });
     }
 
     /// Whether a visitor may see the state of the cluster, and the metrics.

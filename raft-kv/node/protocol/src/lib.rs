@@ -30,6 +30,7 @@ pub mod release;
 mod reply;
 mod request;
 mod scrub;
+mod security_status;
 mod state_kind;
 mod status;
 mod text_format;
@@ -51,6 +52,7 @@ pub use protocol_trait::{
 pub use reply::{BackupChunk, Header, Reply, Response};
 pub use request::{BACKUP_WINDOW, Freshness, Request};
 pub use scrub::{CorruptFile, FileKind, ScrubReport};
+pub use security_status::{SecuritySettings, SettingValue, list_expiries};
 pub use state_kind::StateKind;
 pub use status::{
     AccessMode, Activity, MemberAddresses, MemberStatus, NodeRole, NodeStatus, QuotaUse,

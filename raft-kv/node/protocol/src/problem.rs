@@ -173,6 +173,12 @@ pub enum ProblemKind {
     TooManyUserConnections,
     /// Authentication is disabled, so every certificate has full access.
     AccessOpen,
+    /// The certificates of some clients expire soon.
+    ClientCertificatesExpire,
+    /// Some tokens expire soon.
+    TokensExpire,
+    /// The members differ in one of their [`SecuritySettings`](crate::SecuritySettings).
+    SecuritySettingDiffers,
 }
 
 impl ProblemKind {

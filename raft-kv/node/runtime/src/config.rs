@@ -141,6 +141,13 @@ pub struct NodeConfig {
     /// reports in its log messages, status and web UI. By default, the node only says what
     /// happened.
     pub advisor: Advisor,
+    /// Whether the program writes the audit records to a file. The node only reports this, so that
+    /// a difference between nodes shows.
+    #[doc(hidden)]
+    pub has_audit_log: bool,
+    /// Whether that file also has the changed keys.
+    #[doc(hidden)]
+    pub has_audit_keys: bool,
 }
 
 /// Why the settings are invalid. The messages name fields of [`NodeConfig`] in backticks.
@@ -303,6 +310,8 @@ impl NodeConfig {
             common_name_users: false,
             insecure: false,
             advisor: Advisor::default(),
+            has_audit_log: false,
+            has_audit_keys: false,
             transport: None,
         }
     }

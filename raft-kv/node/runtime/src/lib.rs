@@ -65,7 +65,9 @@ pub use monitoring::status::{ClusterView, StatusInputs, status_of_node};
 pub use node_control::{NodeControl, NodeError};
 pub use peers::incoming::{decode_frame, disconnected_event};
 pub use peers::process_verification::{UnverifiedConnection, VerifiedPeers};
+pub use port::client_certificates::ClientCertificates;
 pub use port::custom_transport::CustomTransport;
+pub use port::failed_logins::FailedLogin;
 pub use port::handshake::{
     AuthenticateClient, HandshakePolicy, NOT_CAUGHT_UP_MESSAGE, SharedHandshakePolicy,
 };

@@ -51,7 +51,7 @@ impl Settings {
 
         let flags =
             ServeFlags::from_arg_matches(&matches).map_err(|error| usage_failure(&error))?;
-        let settings = Self {
+        let mut settings = Self {
             log_format: flags.log_format,
             audit_log: flags.audit_log.clone(),
             audit_keys: flags.audit_keys,
@@ -61,6 +61,9 @@ impl Settings {
             matches,
             config_file,
         };
+
+        settings.server_config.node.has_audit_log = settings.audit_log.is_some();
+        settings.server_config.node.has_audit_keys = settings.audit_keys;
 
         validate_server_config(&settings.server_config)
             .map_err(|message| invalid_settings_failure(&message, &settings.matches))?;

@@ -20,6 +20,7 @@ mod access_tests;
 mod admission;
 mod config;
 mod evicted_value_reads;
+mod expiring_tokens;
 mod fair_queue;
 mod initial_access;
 mod long_running_reads;

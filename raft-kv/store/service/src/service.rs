@@ -319,6 +319,7 @@ where
         if let Some(counts) = &mut node.store {
             counts.undo_bytes_max = backend.history().undo_bytes_max(store);
         }
+        status::add_expiring_tokens(node, store.rules(), viewer.map(|viewer| viewer.user));
         if let Some(viewer) = viewer {
             status::hide_secrets(node, store.rules(), viewer.user, viewer.has_caught_up);
         }

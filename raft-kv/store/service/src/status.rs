@@ -1,11 +1,15 @@
 //! The store's part of the status of a node, and of the header of a response.
 
+use std::time::UNIX_EPOCH;
+
 use raft_kv_api::{AccessMode, Header, KvStatus, NodeStatus, Problem, ProblemKind};
 use raft_kv_state::Store;
 use raft_kv_state::access::AccessRules;
 use raft_node_protocol::access::may_monitor;
 use raft_node_replica::NodeView;
 use raft_node_runtime::response_header_at;
+
+use crate::expiring_tokens::expiring_tokens;
 
 /// Builds the header of a response that is served from `store`.
 pub fn header(view: &NodeView, store: &Store) -> Header {
@@ -61,6 +65,18 @@ pub(crate) fn hide_secrets(
     node.problems.iter_mut().for_each(Problem::hide_keys);
     if !may_monitor(user) {
         node.hide_sizes();
+        node.security = None;
+        node.problems
+            .retain(|problem| problem.kind != ProblemKind::ClientCertificatesExpire);
+    }
+}
+
+/// Adds the tokens that expire soon to the status for `user`, or for the node itself. That visits
+/// all tokens, so ordinary users, who may be many, do not get them.
+pub(crate) fn add_expiring_tokens(node: &mut NodeStatus, rules: &AccessRules, user: Option<&[u8]>) {
+    if user.is_none_or(|user| may_monitor(user) || rules.is_admin(user)) {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        node.problems.extend(expiring_tokens(rules.access(), now));
     }
 }
 

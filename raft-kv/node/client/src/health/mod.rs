@@ -11,6 +11,7 @@
 
 mod member_problems;
 mod notes;
+mod security_settings;
 mod split_brain;
 #[cfg(test)]
 mod testing;

@@ -130,10 +130,12 @@ impl<E: AppError> Overview<E> {
             ))
         });
 
-        let replacement_problems = self.standby_replacement_problems();
+        let cluster_problems = self
+            .standby_replacement_problems()
+            .chain(self.differing_security_settings());
         lines
             .chain(self.split_brain())
-            .chain(replacement_problems.map(|problem| advisor.advise(problem).to_string()))
+            .chain(cluster_problems.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
             .chain(self.mixed_releases_note())
             .chain(open_access.as_ref().map(Problem::to_string))
@@ -196,7 +198,7 @@ impl<E: AppError> Overview<E> {
     }
 }
 
-fn format_node_names<E: AppError>(members: &[&Member<E>]) -> String {
+pub(super) fn format_node_names<E: AppError>(members: &[&Member<E>]) -> String {
     let name = |member: &&Member<E>| match member.id {
         Some(id) => id.to_string(),
         None => member.address.clone(),

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use raft_core::health::Slowness;
-use raft_node_protocol::FileKind;
+use raft_node_protocol::{FileKind, ProblemKind, SettingValue};
 use raft_node_runtime::monitoring::{
     BudgetMetrics, Histogram, NodeMetrics, PeerMetrics, TaskMetrics,
 };
@@ -355,6 +355,16 @@ pub(super) const METRICS: &[Metric] = &[
         |inputs| single_sample(u64::from(inputs.node.has_certificate_reload_failed)),
     ),
     gauge(
+        &["raft_kv_clients_expiring"],
+        "1 while a client's certificate or token is due for renewal; the status names the users",
+        expiring_credential_samples,
+    ),
+    gauge(
+        &["raft_kv_security_setting"],
+        "A setting that should be equal on all nodes: 0 or 1, or for ca.crt a checksum of the CAs",
+        security_setting_samples,
+    ),
+    gauge(
         &["raft_kv_unusable"],
         "1 while clients cannot connect to this node; the log says why",
         |inputs| single_sample(u64::from(inputs.node.is_unusable_for_clients)),
@@ -513,6 +523,29 @@ fn optional_sample(value: Option<f64>) -> Vec<Sample> {
         value: SampleValue::Number(value),
     };
     value.map(sample).into_iter().collect()
+}
+
+fn expiring_credential_samples(inputs: &MetricInputs) -> Vec<Sample> {
+    let sample = |name, kind| {
+        let is_due = inputs.node.node.problem(&kind).is_some();
+        Sample::number(format!("credential=\"{name}\""), is_due.into())
+    };
+    vec![
+        sample("certificate", ProblemKind::ClientCertificatesExpire),
+        sample("token", ProblemKind::TokensExpire),
+    ]
+}
+
+fn security_setting_samples(inputs: &MetricInputs) -> Vec<Sample> {
+    let sample = |(name, value)| {
+        let number = match value {
+            SettingValue::Switch(is_on) => u64::from(is_on),
+            SettingValue::Checksum(checksum) => checksum.into(),
+        };
+        Sample::number(format!("setting=\"{name}\""), number)
+    };
+    let settings = inputs.node.node.security.unwrap_or_default();
+    settings.values().map(sample).into()
 }
 
 fn peer_samples(inputs: &MetricInputs, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {

@@ -106,7 +106,7 @@ impl<S: Service> NodeLoop<S> {
             self.problems
                 .record_sync_time(self.client_load.mean_sync_time());
 
-            self.node.port.security.check_certificate();
+            self.node.port.security.check_certificates();
             let unusable = self.node.port.security.client_access_problem();
             self.node
                 .replica
@@ -212,6 +212,7 @@ impl<S: Service> NodeLoop<S> {
         let mut node = status_of_node(&self.status_inputs());
         let backend = self.node.replica.backend();
         node.disk_bytes = disk_bytes;
+        node.security = Some(self.node.port.security.settings());
         self.node.service.add_status(&mut node, backend, viewer);
 
         for problem in node.problems.iter_mut().chain(&mut node.replacements) {

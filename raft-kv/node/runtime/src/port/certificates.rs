@@ -30,6 +30,9 @@ pub(super) trait CertificateFiles: Send + Sync {
     /// By when the certificate should have been renewed, as Unix time in seconds.
     fn renewal_deadline(&self) -> Option<u64>;
 
+    /// A checksum of the trusted CAs.
+    fn authorities_checksum(&self) -> u32;
+
     /// Why peers would reject the certificate, assuming that the local clock is right. `None` if it
     /// is valid.
     fn rejection_reason(&self) -> Option<String>;
@@ -53,6 +56,10 @@ impl CertificateFiles for raft_net_tcp::tls::Tls {
 
     fn renewal_deadline(&self) -> Option<u64> {
         self.renewal_deadline()
+    }
+
+    fn authorities_checksum(&self) -> u32 {
+        self.authorities_checksum()
     }
 
     fn rejection_reason(&self) -> Option<String> {
@@ -87,6 +94,7 @@ struct CertificateCheck {
     renewal_deadline: Option<u64>,
     /// Why peers would reject the certificate. `None` if it is valid.
     rejection_reason: Option<String>,
+    authorities_checksum: u32,
 }
 
 /// A failed certificate reload: its error, and when the error was last logged.
@@ -113,6 +121,7 @@ impl Certificates {
             expiry: self.files.certificate_expiry(),
             renewal_deadline: self.files.renewal_deadline(),
             rejection_reason: self.files.rejection_reason(),
+            authorities_checksum: self.files.authorities_checksum(),
         };
         *self.last_check() = check;
     }
@@ -130,6 +139,11 @@ impl Certificates {
     /// Why peers would reject the node's certificate. `None` if it is valid.
     pub(super) fn rejection_reason(&self) -> Option<String> {
         self.last_check().rejection_reason.clone()
+    }
+
+    /// A checksum of the CAs that the node trusts.
+    pub(super) fn authorities_checksum(&self) -> u32 {
+        self.last_check().authorities_checksum
     }
 
     /// Returns a warning if the certificate has reached its renewal deadline.

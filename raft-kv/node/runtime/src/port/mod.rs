@@ -2,7 +2,10 @@
 //! the node loop, and client connections are passed to [`clients`](crate::clients).
 
 mod certificates;
+pub(crate) mod client_certificates;
 pub(crate) mod custom_transport;
+mod expiring_certificates;
+pub(crate) mod failed_logins;
 pub(crate) mod handshake;
 pub(crate) mod http;
 pub(crate) mod listen;
@@ -144,12 +147,14 @@ async fn accept_connections<S: Service>(
             Role::Client => {
                 link.security = security.trusted_client_security(link.security);
                 let client = link.security.clone();
+                let remote = Some(link.remote.ip());
                 let served = socket::serve(clients.clone(), link, inbox.requests.clone());
-                let outdated = async move { security.wait_until_client_outdated(&client).await };
                 tokio::spawn(async move {
+                    let outdated = security.wait_until_client_outdated(&client);
                     tokio::select! {
                         () = served => {}
                         () = close_when_outdated(outdated, sender) => {}
+                        _ = security.client_certificates.follow(&client, remote) => {}
                     }
                     drop(count_guard);
                 });

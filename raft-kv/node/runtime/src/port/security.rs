@@ -12,12 +12,13 @@ use raft_net_tcp::advanced::OnlyTls;
 use raft_net_tcp::{Certificate, Link, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::access::decode_hello;
-use raft_node_protocol::{Advisor, Problem, ProblemKind};
+use raft_node_protocol::{Advisor, Problem, ProblemKind, SecuritySettings};
 use raft_node_replica::addresses;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use super::certificates::{CertificateFiles, Certificates};
+use super::client_certificates::ClientCertificates;
 use crate::config::{NodeConfig, NodeConfigError};
 use crate::threads::marker_file::MarkerFile;
 
@@ -43,9 +44,9 @@ pub struct NodeSecurity {
     pub(super) certificates: Option<Arc<Certificates>>,
     /// Whether the settings allow connections without TLS.
     allows_plaintext: bool,
-    /// Whether a certificate's common name identifies a user. See
-    /// [`NodeConfig::common_name_users`].
-    trusts_common_names: bool,
+    /// The settings for the status, apart from the CAs, which can change.
+    settings: SecuritySettings,
+    pub client_certificates: ClientCertificates,
     /// When the node has last logged that it ignores a common name.
     common_name_logged_at: Mutex<Option<Instant>>,
     /// Whether authentication is enabled. If so, only health checks work without TLS.
@@ -90,11 +91,18 @@ impl NodeSecurity {
         let auth_enabled_file = MarkerFile::open(&config.data_dir, AUTH_ENABLED_FILE);
         let auth_enabled = watch::Sender::new(auth_enabled_file.is_flag_set());
 
+        let mut settings = SecuritySettings::default();
+        settings.audit_log = config.has_audit_log;
+        settings.audit_keys = config.has_audit_keys;
+        settings.common_name_users = config.common_name_users;
+        settings.tls_migrate = config.tls_migrate;
+
         Self {
             transport: Arc::new(OnlyTls::new(transport, auth_enabled.subscribe())),
             certificates: files.map(|files| Certificates::new(files, config.advisor)),
             allows_plaintext,
-            trusts_common_names: config.common_name_users,
+            settings,
+            client_certificates: ClientCertificates::default(),
             common_name_logged_at: Mutex::default(),
             auth_enabled,
             members: watch::Sender::new(None),
@@ -135,6 +143,15 @@ impl NodeSecurity {
         Err(NodeConfigError::Tls(
             raft_node_protocol::release::NO_TLS_MESSAGE.into(),
         ))
+    }
+
+    /// The settings that should be equal on all nodes.
+    pub(crate) fn settings(&self) -> SecuritySettings {
+        let mut settings = self.settings;
+        if let Some(certificates) = &self.certificates {
+            settings.trusted_cas = certificates.authorities_checksum();
+        }
+        settings
     }
 
     /// Whether the transport can authenticate the other side, by certificates or by tunnels.
@@ -203,7 +220,7 @@ impl NodeSecurity {
             security.certificate = None;
         }
 
-        if !self.trusts_common_names
+        if !self.settings.common_name_users
             && let Some(certificate) = security.certificate.take()
         {
             self.log_ignored_common_name(&certificate);
@@ -275,8 +292,10 @@ impl NodeSecurity {
             .is_some_and(|certificates| certificates.files.is_valid_for_host(host))
     }
 
-    /// Checks the node's own certificate. Call it once a second, because the clock may change.
-    pub fn check_certificate(&self) {
+    /// Checks the certificates of the node and of its clients. Call it once a second, because the
+    /// clock may change.
+    pub fn check_certificates(&self) {
+        self.client_certificates.update();
         if let Some(certificates) = &self.certificates {
             certificates.check();
         }
@@ -371,6 +390,7 @@ impl NodeSecurity {
         if is_usable {
             problems.extend(certificates.expiry_warning());
         }
+        problems.extend(self.client_certificates.problem());
         problems.into_iter()
     }
 }
@@ -449,6 +469,10 @@ mod tests {
             None
         }
 
+        fn authorities_checksum(&self) -> u32 {
+            0
+        }
+
         fn rejection_reason(&self) -> Option<String> {
             let checks = self.checks.fetch_add(1, Ordering::Relaxed);
             Some(format!("{checks} checks"))
@@ -486,7 +510,7 @@ mod tests {
         for _ in 0..3 {
             assert_eq!(report(), (Some(0), reason(1), reason(1)));
         }
-        security.check_certificate();
+        security.check_certificates();
         assert_eq!(report(), (Some(2), reason(3), reason(3)));
         assert_eq!(files.checks.load(Ordering::Relaxed), 4);
     }
