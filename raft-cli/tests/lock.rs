@@ -564,3 +564,21 @@ fn without_a_cluster_the_command_is_not_run() {
             .assert_stderr_has(&endpoint);
     });
 }
+
+/// The leader of the session is outside the namespace, so the session has the id 0 inside it.
+#[test]
+#[ignore = "needs PID namespaces"]
+fn command_runs_and_its_orphan_is_ended_in_a_session_without_an_id() {
+    let env = TestEnv::new(1);
+    let script = "timeout 600 sh -c 'trap \": > ended\" TERM; sleep 600 & : > ready; wait' & \
+                  until [ -e ready ]; do sleep 0.01; done";
+    let mut command = hermetic_command("unshare");
+    command
+        .args(["--map-root-user", "--pid", "--mount-proc", "--kill-child"])
+        .arg(env!("CARGO_BIN_EXE_raft-cli"))
+        .args(["lock", "job", "--", "sh", "-c", script]);
+    let mut holder = LockProcess::start_command(&env, &mut command);
+
+    assert_eq!(holder.wait(), (0, String::new()));
+    assert!(holder.folder.path().join("ended").exists());
+}

@@ -118,7 +118,7 @@ const NEEDS: [Need; 27] = [
     },
     Need {
         name: "PID namespaces",
-        probe: "unshare --map-root-user --pid --fork true",
+        probe: "unshare --map-root-user --pid --fork --mount-proc true",
         advice: "allow user namespaces and PID namespaces",
     },
     Need {

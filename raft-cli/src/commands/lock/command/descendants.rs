@@ -5,7 +5,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use rustix::process::{Pid, WaitId, WaitIdOptions, getpid, getsid, waitid};
+use nix::unistd::{Pid, getsid};
+use rustix::process::{WaitId, WaitIdOptions, getpid, waitid};
 
 /// An entry of the system's process table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +32,8 @@ impl Descendants {
     pub(super) fn before_start() -> Self {
         let children = process_table().into_iter();
         let children = children.filter(|process| process.parent == own_id());
-        let session = getsid(None).map(Pid::as_raw_pid);
+        // The id is 0 if the session began outside this PID namespace, which rustix does not allow.
+        let session = getsid(None).map(Pid::as_raw);
 
         Self {
             unrelated: children.map(|child| child.id).collect(),

@@ -11,7 +11,8 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal as NixSignal};
-use rustix::process::{Pid, Signal, getpgrp, getsid, kill_current_process_group, kill_process};
+use nix::unistd::{getpgrp, getsid};
+use rustix::process::{Pid, Signal, kill_current_process_group, kill_process};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
@@ -370,7 +371,8 @@ impl Terminal {
     /// Moves a group to the foreground, if this process is in the foreground. Returns whether that
     /// worked.
     fn give_foreground(&self, group: Pid) -> bool {
-        self.has_foreground(getpgrp()) && tcsetpgrp(&self.device, group).is_ok()
+        own_group().is_some_and(|own| self.has_foreground(own))
+            && tcsetpgrp(&self.device, group).is_ok()
     }
 
     /// Whether there may be a shell that can continue a stopped job. There is none if this process
@@ -381,6 +383,7 @@ impl Terminal {
 
     /// Moves this process back to the foreground, if `group` is there.
     fn reclaim_foreground(&self, group: Pid) {
+        let Some(own) = own_group() else { return };
         if !self.has_foreground(group) {
             return;
         }
@@ -391,7 +394,7 @@ impl Terminal {
         blocked.add(NixSignal::SIGTTOU);
         if blocked.thread_block().is_ok() {
             // This fails if the terminal is closed. Then the foreground group does not matter.
-            let _ = tcsetpgrp(&self.device, getpgrp());
+            let _ = tcsetpgrp(&self.device, own);
             let _ = blocked.thread_unblock();
         }
     }
@@ -400,4 +403,9 @@ impl Terminal {
     fn has_foreground(&self, group: Pid) -> bool {
         tcgetpgrp(&self.device).is_ok_and(|owner| owner == group)
     }
+}
+
+/// The process group of this process. None if its leader is outside this PID namespace.
+fn own_group() -> Option<Pid> {
+    Pid::from_raw(getpgrp().as_raw())
 }
