@@ -13,7 +13,7 @@ use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, OpaqueCommand};
 
 use super::LocalNode;
-use super::pings::Pings;
+use super::pings::{Pings, ProbeOutcome};
 use crate::ContactedNode;
 
 /// How long a member may take to store an entry, in election timeouts.
@@ -90,8 +90,9 @@ pub struct VoterHealth {
     leader: NodeId,
     due_index: Index,
     faults: BTreeMap<NodeId, VoterFault>,
-    /// Whether the leader's large packets to any responding voter are lost.
-    loses_large_packets: bool,
+    /// The responding voters whose last probes did not arrive. One that has just returned is
+    /// among them until it has answered the next probe, because its silence may have hidden a loss.
+    missed_probes: BTreeSet<NodeId>,
     /// The pairs of responding voters that have not confirmed a usable link in both directions. The
     /// lower id comes first.
     broken_links: BTreeSet<(NodeId, NodeId)>,
@@ -115,7 +116,7 @@ impl VoterHealth {
                 })
             } else if stored < due_index {
                 Some(VoterFault::Behind)
-            } else if pings.loses_large_packets(member) {
+            } else if pings.last_probe(member) == ProbeOutcome::Lost {
                 Some(VoterFault::LosesLargePackets)
             } else if is_unusable {
                 Some(VoterFault::Unusable)
@@ -160,9 +161,11 @@ impl VoterHealth {
             leader: leader.node,
             due_index,
             faults,
-            loses_large_packets: responding
+            missed_probes: responding
                 .iter()
-                .any(|voter| pings.loses_large_packets(*voter)),
+                .filter(|voter| pings.last_probe(**voter) != ProbeOutcome::NoLoss)
+                .map(|voter| voter.node)
+                .collect(),
             broken_links,
         }
     }
@@ -203,13 +206,15 @@ impl VoterHealth {
     /// quorum. Small writes may then commit, but ordinary ones cannot.
     #[must_use]
     pub fn is_replication_stalled(&self, membership: &Membership) -> bool {
-        let stores =
-            |voter: &&NodeId| matches!(self.faults.get(voter), None | Some(VoterFault::Unusable));
+        let stores = |voter: &&NodeId| {
+            matches!(self.faults.get(voter), None | Some(VoterFault::Unusable))
+                && !self.missed_probes.contains(voter)
+        };
         let lacks_quorum = |voters: &[NodeId], replaced: usize| {
             voters.iter().filter(stores).count() < quorum(voters.len() + replaced)
         };
 
-        self.loses_large_packets
+        !self.missed_probes.is_empty()
             && (lacks_quorum(membership.voters(), 0)
                 || (membership.is_joint()
                     && lacks_quorum(membership.outgoing(), membership.replaced().len())))
@@ -305,16 +310,18 @@ pub(crate) mod tests {
 
     /// The knowledge of leader 1, with these faults and broken links.
     pub(crate) fn health(faults: &[(u64, VoterFault)], links: &[(u64, u64)]) -> VoterHealth {
-        let loses_large_packets = faults
+        let missed_probes = faults
             .iter()
-            .any(|(_, fault)| *fault == VoterFault::LosesLargePackets);
+            .filter(|(_, fault)| *fault == VoterFault::LosesLargePackets)
+            .map(|&(node, _)| NodeId(node))
+            .collect();
         let faults = faults.iter().map(|&(node, fault)| (NodeId(node), fault));
         let links = links.iter().map(|&(a, b)| (NodeId(a), NodeId(b)));
         VoterHealth {
             leader: NodeId(1),
             due_index: Index::ZERO,
             faults: faults.collect(),
-            loses_large_packets,
+            missed_probes,
             broken_links: links.collect(),
         }
     }
@@ -349,6 +356,17 @@ pub(crate) mod tests {
         assert!(!is_stalled(&[(2, Behind), (3, Behind)]), "that may be load");
         for other in [LosesLargePackets, Silent, Behind] {
             assert!(is_stalled(&[(2, LosesLargePackets), (3, other)]), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_returning_voter_does_not_end_a_stall_before_it_answers_a_probe() {
+        for other in [VoterFault::LosesLargePackets, VoterFault::Silent] {
+            let mut health = health(&[(2, other)], &[]);
+            assert!(!health.is_replication_stalled(&voters(&[1, 2, 3])));
+
+            health.missed_probes.insert(NodeId(3));
+            assert!(health.is_replication_stalled(&voters(&[1, 2, 3])));
         }
     }
 

@@ -40,6 +40,19 @@ impl LinkClock {
     }
 }
 
+/// What has become of the last probes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ProbeOutcome {
+    /// No connection has broken on a probe since the last response.
+    #[default]
+    NoLoss,
+    /// A connection has broken while the member was silent, so the link may or may not be at fault.
+    Unexplained,
+    /// A connection has broken while a ping has passed. Unlike a late response, that cannot come
+    /// from a long queue.
+    Lost,
+}
+
 /// What the pings and probes of this node have shown about its link to one member.
 #[derive(Debug, Default)]
 pub(super) struct LinkQuality {
@@ -52,7 +65,7 @@ pub(super) struct LinkQuality {
     probe_answered_at_ms: Option<u64>,
     /// The send time of the first probe since the last response or the last lost connection.
     open_probe_sent_ms: Option<u64>,
-    loses_large_packets: bool,
+    last_probe: ProbeOutcome,
     /// How many connections have broken on a probe in a row, while the member kept responding.
     lost_probes: u32,
     next_probe_at_ms: u64,
@@ -65,10 +78,12 @@ impl LinkQuality {
             && !self.loses_large_packets()
     }
 
-    /// Whether the connection for entries has broken on a probe, while a ping has passed. Unlike a
-    /// late response, that cannot come from a long queue.
+    pub(super) fn last_probe(&self) -> ProbeOutcome {
+        self.last_probe
+    }
+
     pub(super) fn loses_large_packets(&self) -> bool {
-        self.loses_large_packets
+        self.last_probe == ProbeOutcome::Lost
     }
 
     /// The round-trip time, if it has been too long for a while.
@@ -115,7 +130,7 @@ impl LinkQuality {
     pub(super) fn record_probe_response(&mut self, clock: LinkClock) {
         self.probe_answered_at_ms = Some(clock.now_ms);
         self.open_probe_sent_ms = None;
-        self.loses_large_packets = false;
+        self.last_probe = ProbeOutcome::NoLoss;
         self.lost_probes = 0;
     }
 
@@ -129,8 +144,11 @@ impl LinkQuality {
         let Some(probe_sent_ms) = self.open_probe_sent_ms.take() else {
             return;
         };
-        // A member that has not answered the pings either is down or cut off.
+        // A member that has not answered the pings either is down, cut off or corrupt.
         if acked_ping_sent_ms.is_none_or(|sent_ms| sent_ms < probe_sent_ms) {
+            if self.last_probe == ProbeOutcome::NoLoss {
+                self.last_probe = ProbeOutcome::Unexplained;
+            }
             self.probe_soon();
             return;
         }
@@ -141,7 +159,7 @@ impl LinkQuality {
             lost => clock.election_timeout_ms << lost.min(BACKOFF_DOUBLINGS_MAX),
         };
         self.next_probe_at_ms = clock.now_ms + pause_ms;
-        self.loses_large_packets = true;
+        self.last_probe = ProbeOutcome::Lost;
         self.lost_probes = self.lost_probes.saturating_add(1);
     }
 }
@@ -241,11 +259,11 @@ mod tests {
         let mut link = LinkQuality::default();
         assert!(link.take_due_probe(at(1000)));
         link.record_lost_connection(Some(500), at(3000));
-        assert!(!link.loses_large_packets(), "the member is down");
+        assert_eq!(link.last_probe(), ProbeOutcome::Unexplained);
 
         assert!(link.take_due_probe(at(3000)));
         link.record_probe_response(at(3000));
         link.record_lost_connection(Some(3500), at(3600));
-        assert!(!link.loses_large_packets(), "no probe was open");
+        assert_eq!(link.last_probe(), ProbeOutcome::NoLoss, "no probe was open");
     }
 }

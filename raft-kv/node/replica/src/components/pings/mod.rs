@@ -18,6 +18,7 @@ use std::time::Duration;
 use raft_core::{Incarnation, Index, MemberId, Membership, NodeId, repair};
 use raft_node_protocol::Problem;
 
+pub(crate) use self::link_quality::ProbeOutcome;
 use self::link_quality::{LinkClock, LinkQuality};
 use super::peer_addresses::PeerAddresses;
 use super::peer_filter::listens_to;
@@ -290,10 +291,10 @@ impl Pings {
             && reported_ms.is_some_and(|ms| ms < clock.election_timeout_ms)
     }
 
-    /// Whether small packets of this node reach `member`, but large ones do not.
-    pub(crate) fn loses_large_packets(&self, member: MemberId) -> bool {
+    /// What has become of this node's last large packets to `member`.
+    pub(crate) fn last_probe(&self, member: MemberId) -> ProbeOutcome {
         let peer = self.peers.get(&member);
-        peer.is_some_and(|peer| peer.link.loses_large_packets())
+        peer.map_or_default(|peer| peer.link.last_probe())
     }
 
     /// Says why the links to members that still respond are not usable.
