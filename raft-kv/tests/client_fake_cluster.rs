@@ -7,6 +7,7 @@ mod semaphore;
 mod shared_lease;
 mod watch;
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -139,6 +140,28 @@ async fn the_client_tries_again_while_a_load_balancer_leads_to_a_frozen_node() {
         _ => Duration::ZERO,
     })
     .await;
+}
+
+/// When a fleet starts, all nodes are slow, and further handshakes would make them slower.
+#[tokio::test]
+async fn the_client_needs_one_handshake_at_each_of_several_busy_endpoints() {
+    static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
+    let cluster = FakeCluster::start(1).await;
+    let mut endpoints = Vec::new();
+    for _ in 0..3 {
+        let count_and_delay = |_| {
+            CONNECTIONS.fetch_add(1, Ordering::Relaxed);
+            Duration::from_secs(1)
+        };
+        endpoints.push(delaying_proxy(&cluster, count_and_delay).await);
+    }
+
+    let mut options = options();
+    options.connect_timeout = Duration::from_millis(200);
+    options.machine.forwarding = false;
+    let client = Client::connect(endpoints, options).unwrap();
+    client.put("a", "1").await.unwrap();
+    assert_eq!(CONNECTIONS.load(Ordering::Relaxed), 3);
 }
 
 #[tokio::test]

@@ -22,6 +22,7 @@ mod admin;
 mod backup;
 mod client;
 mod connector;
+mod dial_queue;
 mod divergence;
 mod failure;
 mod health;

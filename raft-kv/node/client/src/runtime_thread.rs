@@ -59,7 +59,12 @@ impl RuntimeThread {
             }
         })?;
 
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        // The application wakes tasks from other threads. By default, a busy runtime takes only one
+        // of those for every 30 of its own, so requests would wait for seconds behind handshakes.
+        let runtime = Builder::new_current_thread()
+            .global_queue_interval(2)
+            .enable_all()
+            .build()?;
         let handle = runtime.handle().clone();
         runtime_sender
             .send(runtime)
@@ -152,5 +157,42 @@ impl Transport for ApplicationTunnels {
 
     async fn connect(&self, socket: Socket, node: Option<u64>) -> io::Result<Secured> {
         self.tunnels.connect(socket, node).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn tasks_of_other_threads_do_not_wait_behind_a_backlog() {
+        let thread = RuntimeThread::start("test").unwrap();
+        let backlog = Arc::new(AtomicUsize::new(1000));
+        let (release, released) = mpsc::channel();
+
+        // Block the thread with a backlog of its own tasks, until the other tasks are queued too.
+        let (counter, (is_blocked, blocked)) = (backlog.clone(), oneshot::channel());
+        thread.runtime.spawn(async move {
+            for _ in 0..1000 {
+                let counter = counter.clone();
+                tokio::spawn(async move { counter.fetch_sub(1, Ordering::Relaxed) });
+            }
+            is_blocked.send(()).unwrap();
+            released.recv().unwrap();
+        });
+        blocked.await.unwrap();
+
+        for _ in 0..100 {
+            thread.runtime.spawn(async {});
+        }
+        let last = thread
+            .runtime
+            .spawn(async move { backlog.load(Ordering::Relaxed) });
+        release.send(()).unwrap();
+
+        let remaining = last.await.unwrap();
+        assert!(remaining > 800, "{remaining}");
     }
 }
