@@ -1,11 +1,13 @@
 //! Tests of the I/O layer, with a fake leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
-use raft_net_tcp::{Hello, Listener, Local, NetworkConfig, Plain, ProcessIdentity};
+use raft_net_tcp::{Frame, Hello, Link, Listener, Local, NetworkConfig, Plain, ProcessIdentity};
 use raft_node_protocol::{
-    Header, NodeRole, NodeStatus, Opaque, OpaqueCommand, Reply, SessionReply,
+    Header, NodeRole, NodeStatus, Opaque, OpaqueCommand, Reply, Request, Response, SessionReply,
+    wire,
 };
 use tokio::time::sleep;
 
