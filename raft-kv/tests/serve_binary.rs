@@ -732,3 +732,38 @@ fn systemd_gets_ready_status_watchdog_and_stopping_notifications() {
         assert_eq!(status, Some(0), "{errors}");
     }
 }
+
+#[test]
+fn node_with_a_bootstrap_file_bootstraps_only_once() {
+    let home = tempfile::tempdir().unwrap();
+    let (file, dir) = (home.path().join("bootstrap"), home.path().join("data"));
+    let address = format!("127.0.0.1:{}", port());
+    let arguments = [
+        "serve".to_owned(),
+        "--id=1".to_owned(),
+        format!("--listen={address}"),
+        format!("--data-dir={}", dir.display()),
+        format!("--bootstrap-file={}", file.display()),
+    ];
+    let run_until = |text: &str| {
+        let node = start(&arguments);
+        node.wait_for_log_line(text);
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while file.exists() {
+            assert!(Instant::now() < deadline, "the file was not deleted");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        node.signal(Signal::TERM);
+        assert_eq!(node.wait_for_exit(), Some(0));
+    };
+
+    fs::write(&file, "").unwrap();
+    assert_fails_with(&arguments, 2, &["--bootstrap-file", "the list is empty"]);
+
+    fs::write(&file, format!("1={address}\n")).unwrap();
+    run_until("role=\"leader\"");
+    run_until("role=\"leader\"");
+
+    fs::remove_dir_all(&dir).unwrap();
+    run_until("raft-cli member add");
+}

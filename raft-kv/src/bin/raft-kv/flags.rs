@@ -239,6 +239,11 @@ pub(crate) struct ServeFlags {
     /// cluster. Ignored once the node has data
     #[arg(long, env = "RAFT_KV_JOIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) join: bool,
+    /// Read --cluster from this file, and delete the file once the cluster has formed. Without the
+    /// file, an empty node joins, so a node that loses its data cannot bootstrap a second cluster.
+    /// --cluster and --join take precedence
+    #[arg(long, value_name = "FILE", env = "RAFT_KV_BOOTSTRAP_FILE")]
+    pub(crate) bootstrap_file: Option<PathBuf>,
     /// Address at which the other members reach this node, if it differs from the listen address.
     /// It must match this node's address in the membership
     #[arg(long, value_name = "HOST:PORT", env = "RAFT_KV_ADVERTISE")]

@@ -5,6 +5,7 @@
 //! nodes. `from-etcd` and `to-etcd` move data between a backup and etcd.
 
 mod audit_log;
+mod bootstrap_file;
 mod disaster_recovery;
 mod error_hints;
 mod etcd_flag_advice;

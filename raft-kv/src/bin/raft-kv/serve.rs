@@ -19,8 +19,8 @@ use crate::settings::Settings;
 use crate::system::{self, ReloadSignal, StopSignals};
 use crate::systemd::Supervisor;
 use crate::{
-    EXIT_OTHER, EXIT_USAGE, Failure, audit_log, error_hints, etcd_flag_advice, serve_exit_status,
-    stderr,
+    EXIT_OTHER, EXIT_USAGE, Failure, audit_log, bootstrap_file, error_hints, etcd_flag_advice,
+    serve_exit_status, stderr,
 };
 
 /// Runs a node until it is told to stop.
@@ -80,6 +80,9 @@ async fn run_node(settings: Settings) -> Result<(), Failure> {
         .await
         .map_err(|error| start_failure(&error, &settings.matches))?;
     audit_log::SERVER.get_or_init(|| server.clone());
+    if let Some(file) = settings.bootstrap_file {
+        bootstrap_file::delete_after_bootstrap(file, data_dir.clone())?;
+    }
     if settings.print_entries {
         crate::log::print_entries(&server).await?;
     }

@@ -12,12 +12,13 @@ use raft_kv_command_line::{advice, environment};
 use toml::{Table, Value};
 
 use crate::flags::{LogFormat, ServeFlags, replace_fields_with_flags};
-use crate::{EXIT_USAGE, Failure, serve_exit_status, usage_failure};
+use crate::{EXIT_USAGE, Failure, bootstrap_file, serve_exit_status, usage_failure};
 
 /// The valid settings for `serve`.
 pub(crate) struct Settings {
     pub(crate) server_config: ServerConfig,
     pub(crate) log_format: LogFormat,
+    pub(crate) bootstrap_file: Option<PathBuf>,
     pub(crate) audit_log: Option<PathBuf>,
     /// Whether the audit log also has the names of changed keys.
     pub(crate) audit_keys: bool,
@@ -49,10 +50,12 @@ impl Settings {
             matches = parse(serve)?;
         }
 
-        let flags =
+        let mut flags =
             ServeFlags::from_arg_matches(&matches).map_err(|error| usage_failure(&error))?;
+        bootstrap_file::apply(&mut flags)?;
         let mut settings = Self {
             log_format: flags.log_format,
+            bootstrap_file: flags.bootstrap_file.clone(),
             audit_log: flags.audit_log.clone(),
             audit_keys: flags.audit_keys,
             print_entries: flags.print_entries,
