@@ -21,13 +21,14 @@ use tokio::time::Instant;
 
 use crate::arg_parsers::{parse_nonzero_duration, prefix_option};
 use crate::cluster_options::ClusterOptions;
+use crate::endpoints;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Format, Output, print_note};
 use crate::shell::LineEditor;
 use crate::system::{self, StopSignals};
 
-/// The default of `--endpoints`: the nodes that `cargo xtask cluster` starts.
-const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+/// The directory in which `raft-kv-setup` installs the certificate of a server's node.
+const SERVER_TLS_DIR: &str = "/etc/raft-kv/tls";
 /// How long to wait for the status of a member that seems to be down. With TLS it needs four round
 /// trips, and the default settings of a node allow 300 ms for each.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -45,20 +46,18 @@ const INPUT_VALUE_BYTES_MAX: u64 = 64 << 20;
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalOptions {
-    /// Members to contact, HOST:PORT,… [default: 127.0.0.1:7101 to 7103]
+    /// Members to contact, HOST:PORT,… [default: those in --tls-dir, or 127.0.0.1:7101 to 7103]
     #[arg(
         long,
         global = true,
         env = "RAFT_ENDPOINTS",
         value_name = "A,B,C",
         value_delimiter = ',',
-        hide_default_value = true,
-        default_value = DEFAULT_ENDPOINTS,
         value_parser = parse_trimmed
     )]
     pub(crate) endpoints: Vec<String>,
 
-    /// Use TLS, with ca.crt, tls.crt and tls.key in this directory
+    /// Use TLS, with ca.crt, tls.crt and tls.key in this directory [default: on a server, its node's]
     #[arg(long, global = true, env = "RAFT_TLS_DIR", value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
 
@@ -102,6 +101,28 @@ pub(crate) struct GlobalOptions {
 }
 
 impl GlobalOptions {
+    /// Fills in the endpoints, unless the user has given them. On a server, fills in the TLS
+    /// directory too.
+    pub(crate) fn find_cluster(&mut self) -> Outcome {
+        if !self.endpoints.is_empty() {
+            return Ok(());
+        }
+
+        // A build without TLS serves the demo, so it must keep finding the demo's nodes.
+        let server_dir = Path::new(SERVER_TLS_DIR);
+        let is_server = cfg!(feature = "tls") && server_dir.join(endpoints::FILE).exists();
+        if is_server && self.tls_dir.is_none() && self.tunnel.is_none() {
+            self.tls_dir = Some(server_dir.to_owned());
+        }
+
+        let listed = match &self.tls_dir {
+            Some(dir) => endpoints::read(dir)?,
+            None => None,
+        };
+        self.endpoints = listed.unwrap_or_else(|| endpoints::parse(endpoints::DEFAULT));
+        Ok(())
+    }
+
     /// Converts the endpoints from URLs, as `etcdctl` takes them, to `HOST:PORT` addresses.
     pub(crate) fn remove_url_schemes(&mut self) -> Outcome {
         for endpoint in &mut self.endpoints {
@@ -123,7 +144,7 @@ impl GlobalOptions {
     fn cluster_options(&self) -> ClusterOptions {
         let mut options = ClusterOptions::default();
         let endpoints = self.endpoints.join(",");
-        if endpoints != DEFAULT_ENDPOINTS || std::env::var_os("RAFT_ENDPOINTS").is_some() {
+        if endpoints != endpoints::DEFAULT || std::env::var_os("RAFT_ENDPOINTS").is_some() {
             options.push("--endpoints", endpoints);
         }
         if let Some(dir) = &self.tls_dir {

@@ -10,6 +10,7 @@
 //! - `import_source` opens the input of `import`.
 //! - `export_format` reads and writes export files; `import_directory` reads one file per key.
 //! - `context` is the state that all commands share: client, deadline, output and Ctrl-C.
+//! - `endpoints` reads the addresses of the members from a client's directory.
 //! - `paging_and_batching` splits long reads into pages, and large transactions into nested ones.
 //! - `spool` keeps a list that may not fit into memory.
 //! - `arg_parsers` parses arguments that several commands have.
@@ -26,6 +27,7 @@ mod command_line;
 mod commands;
 mod confirm;
 mod context;
+mod endpoints;
 mod export_format;
 mod failure;
 mod import_directory;
@@ -50,7 +52,7 @@ use tokio::runtime::{self, Runtime};
 
 use crate::command_line::{Cli, Command, parse, usage_failure};
 use crate::commands::snapshot::SnapshotCommand;
-use crate::commands::{ShellCommand, certs, elect, lock};
+use crate::commands::{ShellCommand, certs, elect, init, lock};
 use crate::context::{Context, GlobalOptions, connect};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Output};
@@ -111,8 +113,10 @@ fn execute(
             return report_result(written.map(|()| 0), &mut output);
         }
         Command::Certs(command) => {
-            let result = certs::certs(command, &mut output);
-            return report_result(result.map(|()| 0), &mut output);
+            return report_result(certs::certs(command, &mut output).map(|()| 0), &mut output);
+        }
+        Command::Init(args) => {
+            return report_result(init::init(&args, &mut output).map(|()| 0), &mut output);
         }
         command => command,
     };
@@ -154,12 +158,14 @@ fn execute(
 }
 
 fn client_for(command: &Command, global: &mut GlobalOptions) -> Result<Client, Failure> {
-    global.remove_url_schemes()?;
-
     // `snapshot verify` sends no request, so a wrong certificate or token must not stop it.
     if let Command::Shared(ShellCommand::Snapshot(SnapshotCommand::Verify { .. })) = command {
-        return Ok(Client::connect(&global.endpoints, Options::default())?);
+        let endpoints = endpoints::DEFAULT.split(',');
+        return Ok(Client::connect(endpoints, Options::default())?);
     }
+
+    global.find_cluster()?;
+    global.remove_url_schemes()?;
     connect(global)
 }
 
@@ -177,7 +183,7 @@ fn run_command(runtime: &Runtime, context: &mut Context, command: Command) -> Re
         }
         Command::Shell => shell::run(runtime, context),
         // `execute` has already run the commands that need no client.
-        Command::Certs(_) | Command::Completions { .. } => Ok(0),
+        Command::Certs(_) | Command::Init(_) | Command::Completions { .. } => Ok(0),
         #[cfg(feature = "man")]
         Command::Manual { .. } => Ok(0),
     }

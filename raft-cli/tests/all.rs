@@ -20,6 +20,8 @@ mod etcdctl_compatibility;
 mod export_import;
 mod history;
 mod import_sync;
+#[cfg(feature = "tls")]
+mod init;
 mod key_selection;
 mod key_value_commands;
 #[cfg(feature = "tls")]

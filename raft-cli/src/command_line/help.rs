@@ -19,7 +19,9 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Cluster",
-        &["status", "health", "check", "leader", "member", "snapshot"],
+        &[
+            "init", "status", "health", "check", "leader", "member", "snapshot",
+        ],
     ),
     ("Security", &["certs", "user", "role", "access"]),
     ("Tools", &["shell", "bench", "completions", "help"]),

@@ -13,6 +13,7 @@ use raft_kv_command_line::environment;
 use crate::arg_parsers::prefix_hint;
 use crate::commands::ShellCommand;
 use crate::commands::certs::CertsCommand;
+use crate::commands::init::InitArgs;
 use crate::commands::lock::LockArgs;
 use crate::context::GlobalOptions;
 use crate::failure::Failure;
@@ -57,6 +58,7 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  printf 'put a 1\\nget a\\n' | raft-cli shell")]
     Shell,
     Lock(LockArgs),
+    Init(InitArgs),
     #[command(subcommand)]
     Certs(CertsCommand),
     /// Print a completion script for your shell

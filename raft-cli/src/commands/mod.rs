@@ -15,6 +15,7 @@ mod get;
 mod health;
 mod history;
 mod import;
+pub(crate) mod init;
 mod leader;
 mod lease;
 pub(crate) mod lock;

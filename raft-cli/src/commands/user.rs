@@ -1,6 +1,7 @@
 //! The `user` command: manages the users in the access document, and their tokens.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use raft_kv_api::access::check_name;
@@ -12,6 +13,7 @@ use super::access::{
     add_grants, format_grants, format_quota, grant_parser, read_access, revoke_grants,
     unix_now_seconds, update_access, update_access_and_print,
 };
+use super::certs;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::format_table;
@@ -27,7 +29,7 @@ const DAY_SECONDS: u64 = 86_400;
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
-  raft-cli user add web --allow 'rw:/app/web/*' --allow r:/shared/config
+  raft-cli user add web --allow 'rw:/app/web/*' --allow r:/shared/config --certificate
   (umask 077 && raft-cli user token web --days 90 > web.token)")]
 pub(crate) enum UserCommand {
     /// Add a user
@@ -41,6 +43,17 @@ pub(crate) enum UserCommand {
         /// Role of the user
         #[arg(long, value_name = "ROLE")]
         role: Vec<String>,
+        /// Also create the user's directory, with a client certificate and the endpoints
+        #[arg(long)]
+        certificate: bool,
+        /// Directory that has the CA, and gets the user's directory
+        #[arg(
+            long,
+            value_name = "DIR",
+            default_value = "certs",
+            requires = "certificate"
+        )]
+        dir: PathBuf,
     },
     /// Grant permissions or roles to a user
     Allow(PermissionArgs),
@@ -95,7 +108,20 @@ pub(crate) struct PermissionArgs {
 
 pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome {
     match command {
-        UserCommand::Add { name, allow, role } => add_user(context, &name, &allow, role).await,
+        UserCommand::Add {
+            name,
+            allow,
+            role,
+            certificate,
+            dir,
+        } => {
+            let add = async |context: &mut Context| add_user(context, &name, &allow, role).await;
+            if certificate {
+                certs::add_with_certificate(context, &dir, &name, add).await
+            } else {
+                add(context).await
+            }
+        }
         UserCommand::Allow(args) => {
             let change = |access: &mut Access| {
                 let user = find_user(access, &args.name)?;

@@ -72,7 +72,7 @@ impl From<ConnectError> for Failure {
         let failure = Failure::usage(error.to_string());
         if matches!(error, ConnectError::TlsPermission(_)) {
             failure.hint(
-                "the files belong to another user, such as root; for the daily backup: chown -R raft-kv: /etc/raft-kv/admin",
+                "the files belong to another user; use sudo, or give them to this user with `chown -R`",
             )
         } else {
             failure

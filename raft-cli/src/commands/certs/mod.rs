@@ -2,9 +2,21 @@
 //! no cluster.
 
 #[cfg(feature = "tls")]
-mod create;
+pub(super) mod authority;
 #[cfg(feature = "tls")]
-mod show;
+pub(super) mod create;
+#[cfg(feature = "tls")]
+mod new_user;
+#[cfg(feature = "tls")]
+pub(super) mod owner;
+#[cfg(feature = "tls")]
+pub(super) mod pem_files;
+#[cfg(feature = "tls")]
+mod renew;
+#[cfg(feature = "tls")]
+pub(super) mod show;
+#[cfg(feature = "tls")]
+pub(super) mod staged_files;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -12,15 +24,19 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use raft_net_tcp::advanced::is_user_name;
 
+#[cfg(feature = "tls")]
+pub(super) use self::new_user::add_with_certificate;
+#[cfg(feature = "tls")]
+use self::{authority::Ca, staged_files::StagedFiles};
 #[cfg(not(feature = "tls"))]
 use crate::failure::Failure;
 use crate::failure::Outcome;
 use crate::output::Output;
 
 /// The default for how long a CA is valid, in days.
-const CA_DAYS_DEFAULT: &str = "3650";
+pub(super) const CA_DAYS_DEFAULT: u32 = 3650;
 /// The default for how long the certificate of a node or a user is valid, in days.
-const CERTIFICATE_DAYS_DEFAULT: &str = "365";
+pub(super) const CERTIFICATE_DAYS_DEFAULT: u32 = 365;
 
 /// Create certificates for mutual TLS, and show when they expire
 ///
@@ -29,13 +45,14 @@ const CERTIFICATE_DAYS_DEFAULT: &str = "365";
 /// Copy it to the machine that needs it, and pass it to `raft-kv serve` or raft-cli with
 /// --tls-dir.
 ///
-/// To renew a certificate, create it again.
+/// To renew a single certificate, create it again. For a new cluster, use `raft-cli init`.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli certs ca
   raft-cli certs node 1 2 3
   raft-cli certs client admin web
+  raft-cli certs renew
   raft-cli certs show")]
 pub(crate) enum CertsCommand {
     /// Create a certificate authority
@@ -49,7 +66,7 @@ pub(crate) enum CertsCommand {
         #[arg(
             long,
             value_name = "N",
-            default_value = CA_DAYS_DEFAULT,
+            default_value_t = CA_DAYS_DEFAULT,
             value_parser = days_parser()
         )]
         days: u32,
@@ -71,14 +88,8 @@ pub(crate) enum CertsCommand {
         hosts: Vec<String>,
         #[command(flatten)]
         directory: Directory,
-        /// Days until they expire
-        #[arg(
-            long,
-            value_name = "N",
-            default_value = CERTIFICATE_DAYS_DEFAULT,
-            value_parser = days_parser()
-        )]
-        days: u32,
+        #[command(flatten)]
+        lifetime: Lifetime,
     },
     /// Create or renew client certificates for users
     Client {
@@ -87,14 +98,21 @@ pub(crate) enum CertsCommand {
         names: Vec<String>,
         #[command(flatten)]
         directory: Directory,
-        /// Days until they expire
-        #[arg(
-            long,
-            value_name = "N",
-            default_value = CERTIFICATE_DAYS_DEFAULT,
-            value_parser = days_parser()
-        )]
-        days: u32,
+        #[command(flatten)]
+        lifetime: Lifetime,
+    },
+    /// Renew the certificates of all nodes and users
+    ///
+    /// Each gets a new key, and keeps its owner, its hosts and the CAs that it trusts. Copy the
+    /// directories to their machines afterwards. The old certificates stay valid until they expire.
+    Renew {
+        /// Stop trusting the CAs in this file, as the last step of a CA rotation
+        #[arg(long, value_name = "FILE")]
+        drop_ca: Option<PathBuf>,
+        #[command(flatten)]
+        directory: Directory,
+        #[command(flatten)]
+        lifetime: Lifetime,
     },
     /// List certificates with their owners and expiry dates
     ///
@@ -113,32 +131,53 @@ pub(crate) enum CertsCommand {
 pub(crate) struct Directory {
     /// Directory that contains all certificates
     #[arg(long, value_name = "DIR", default_value = "certs")]
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Lifetime {
+    /// Days until the certificates expire
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = CERTIFICATE_DAYS_DEFAULT,
+        value_parser = days_parser()
+    )]
+    days: u32,
 }
 
 #[cfg(feature = "tls")]
 pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
+    let mut files = StagedFiles::default();
     let created = match command {
-        CertsCommand::Ca { directory, days } => vec![create::create_ca(&directory.dir, days)?],
+        CertsCommand::Ca { directory, days } => {
+            Ca::create(&directory.dir, days, &mut files)?;
+            vec![directory.dir.join("ca")]
+        }
         CertsCommand::Node {
             ids,
             hosts,
-            directory,
-            days,
+            directory: Directory { dir },
+            lifetime: Lifetime { days },
         } => {
-            let ca = create::Ca::open(&directory.dir)?;
-            let create = |id| ca.create_node(&directory.dir, id, &hosts, days);
-            ids.iter().map(create).collect::<Result<_, _>>()?
+            let ca = Ca::open(&dir)?;
+            let create = |id| create::node(&ca, &dir, id, &hosts, days, &mut files);
+            ids.into_iter().map(create).collect::<Result<_, _>>()?
         }
         CertsCommand::Client {
             names,
-            directory,
-            days,
+            directory: Directory { dir },
+            lifetime: Lifetime { days },
         } => {
-            let ca = create::Ca::open(&directory.dir)?;
-            let create = |name: &String| ca.create_client(&directory.dir, name, days);
-            names.iter().map(create).collect::<Result<_, _>>()?
+            let ca = Ca::open(&dir)?;
+            let create = |name: String| create::client(&ca, &dir, &name, days, &mut files);
+            names.into_iter().map(create).collect::<Result<_, _>>()?
         }
+        CertsCommand::Renew {
+            drop_ca,
+            directory: Directory { dir },
+            lifetime: Lifetime { days },
+        } => renew::renew_all(&dir, days, drop_ca.as_deref(), &mut files)?,
         CertsCommand::Show {
             mut paths,
             directory,
@@ -153,6 +192,7 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
             return show::check_renewal_due(&certificates).and(printed);
         }
     };
+    files.commit()?;
 
     // Read from the new files, so the output shows what they really contain.
     show::print_certificates(&show::find_certificates(&created)?, output)
@@ -160,8 +200,25 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
 
 #[cfg(not(feature = "tls"))]
 pub(crate) fn certs(_: CertsCommand, _: &mut Output) -> Outcome {
-    let failure = Failure::usage(raft_kv_api::release::NO_TLS_MESSAGE);
-    Err(failure.hint("cargo install --locked --path raft-cli"))
+    Err(no_tls_failure())
+}
+
+#[cfg(not(feature = "tls"))]
+#[expect(clippy::unused_async, reason = "the function with TLS needs it")]
+pub(super) async fn add_with_certificate(
+    _: &mut crate::context::Context,
+    _: &std::path::Path,
+    _: &str,
+    _: impl AsyncFnOnce(&mut crate::context::Context) -> Outcome,
+) -> Outcome {
+    Err(no_tls_failure())
+}
+
+/// The failure of a command that creates certificates, in a build without TLS.
+#[cfg(not(feature = "tls"))]
+pub(super) fn no_tls_failure() -> Failure {
+    Failure::usage(raft_kv_api::release::NO_TLS_MESSAGE)
+        .hint("cargo install --locked --path raft-cli")
 }
 
 /// The node that a certificate is for.
@@ -203,7 +260,7 @@ fn parse_user_name(name: &str) -> Result<String, &'static str> {
 
 /// Parses a host name, which may start with `*.`, or an IP address. Rejects the reserved names that
 /// identify nodes and users, with which a node could impersonate a user.
-fn parse_host(name: &str) -> Result<String, String> {
+pub(super) fn parse_host(name: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
         return Ok(name.to_owned());
     }

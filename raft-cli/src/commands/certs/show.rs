@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raft_kv_api::{days_until, expires_in};
-use raft_net_tcp::advanced::ANY_NODE;
 use raft_net_tcp::tls::CertificateInfo;
 use rcgen::date_time_ymd;
 use serde_json::{Value, json};
 
+use super::owner::Owner;
 use crate::arg_parsers::format_time;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Output, format_table, replace_control_characters};
 
-/// The domain suffix of the names in users' certificates.
-const USER_NAME_SUFFIX: &str = "user.raft-kv.internal";
+/// The subdirectory of a node's directory that has the certificate of its backup job.
+pub(crate) const BACKUP_DIR: &str = "backup";
 /// The most bytes that are read from a PEM file. A certificate has about 1 KiB.
 const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -69,13 +69,22 @@ fn certificate_files(path: &Path) -> io::Result<Vec<PathBuf>> {
         return Ok(own);
     }
 
-    let entries = fs::read_dir(path)?;
-    let mut dirs: Vec<PathBuf> = entries
-        .map(|entry| Ok(entry?.path()))
-        .collect::<io::Result<_>>()?;
+    let dirs = certificate_dirs(path)?;
+    Ok(dirs.iter().flat_map(|dir| certificates(dir)).collect())
+}
+
+/// Lists the subdirectories of `dir`, and those in which nodes have the certificate of their backup
+/// job.
+pub(crate) fn certificate_dirs(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut dirs = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        dirs.extend([path.join(BACKUP_DIR), path]);
+    }
+    dirs.retain(|dir| dir.is_dir());
     // List the CA first, so that its other copies are left out.
     dirs.sort_by_key(|dir| (!dir.ends_with("ca"), dir.clone()));
-    Ok(dirs.iter().flat_map(|dir| certificates(dir)).collect())
+    Ok(dirs)
 }
 
 /// Reads the certificates in a file.
@@ -95,7 +104,7 @@ pub(super) fn read_file(file: &Path) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-pub(super) fn read_failure(path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn read_failure(path: &Path, error: &io::Error) -> Failure {
     let exit = match error.kind() {
         io::ErrorKind::NotFound => Exit::NotFound,
         _ => Exit::Other,
@@ -162,22 +171,15 @@ pub(super) fn check_renewal_due(found: &[CertificateFile]) -> Outcome {
     }
 
     let failure = Failure::new(Exit::Unhealthy, expiring.join("; ")).without_json_error();
-    Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Rotate the CA\" in docs/operations/tls.md"))
+    Err(failure.hint("run `raft-cli certs renew` where you keep the CA, and copy the new files; for a CA, see \"Rotate the CA\" in docs/operations/tls.md"))
 }
 
 /// Names the owner of a certificate: the CA, a node or a user. Otherwise returns `-`.
 fn describe_owner(info: &CertificateInfo) -> String {
-    let find = |parent: &str| {
-        let mut names = info.names.iter();
-        names.find_map(|name| name.strip_suffix(parent)?.strip_suffix('.'))
-    };
-    match (find(ANY_NODE), find(USER_NAME_SUFFIX)) {
-        _ if info.is_ca => "CA".to_owned(),
-        (Some("*"), _) => "any node".to_owned(),
-        (Some(node), _) => format!("node {node}"),
-        (None, Some(user)) => format!("user {user}"),
-        (None, None) => "-".to_owned(),
+    if info.is_ca {
+        return "CA".to_owned();
     }
+    Owner::of(info).map_or_else(|| "-".to_owned(), |owner| owner.to_string())
 }
 
 /// The host names in a certificate, without the internal names that identify nodes and users.

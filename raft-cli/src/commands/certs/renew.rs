@@ -1,0 +1,83 @@
+//! `certs renew`: renews every certificate in a directory, without changing whom it identifies.
+
+use std::path::{Path, PathBuf};
+
+use super::authority::Ca;
+use super::owner::Owner;
+use super::pem_files::{self, Certificate};
+use super::staged_files::StagedFiles;
+use super::{create, show};
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::print_note;
+
+/// Renews the certificates of all nodes and users in `dir`, and returns their paths. No directory
+/// trusts the CAs in the file `drop_ca` afterwards.
+pub(super) fn renew_all(
+    dir: &Path,
+    days: u32,
+    drop_ca: Option<&Path>,
+    files: &mut StagedFiles,
+) -> Result<Vec<PathBuf>, Failure> {
+    let mut ca = Ca::open(dir)?;
+    let dropped = match drop_ca {
+        Some(file) => read_cas_to_drop(file, &ca)?,
+        None => Vec::new(),
+    };
+    ca.trusted.retain(|trusted| !dropped.contains(trusted));
+
+    let dirs = show::certificate_dirs(dir).map_err(|error| show::read_failure(dir, &error))?;
+    let mut renewed = Vec::new();
+    for dir in dirs {
+        let Some(owner) = find_owner(&dir)? else {
+            remove_cas(&dir, &dropped, files)?;
+            continue;
+        };
+        let mut added = create::added_cas(&dir)?;
+        added.retain(|trusted| !dropped.contains(trusted));
+        create::write(&ca, &dir, &owner, days, &added, files)?;
+        renewed.push(dir.join("tls.crt"));
+    }
+
+    if renewed.is_empty() {
+        let message = format!("{} has no certificate of a node or a user", dir.display());
+        return Err(Failure::new(Exit::NotFound, message));
+    }
+    Ok(renewed)
+}
+
+fn read_cas_to_drop(file: &Path, ca: &Ca) -> Result<Vec<Certificate>, Failure> {
+    let dropped = pem_files::read(file)?;
+    if dropped.contains(&ca.certificate) {
+        let message = format!("{} has the CA that signs the certificates", file.display());
+        return Err(Failure::usage(message).hint("see \"Rotate the CA\" in docs/operations/tls.md"));
+    }
+    Ok(dropped)
+}
+
+/// Returns the node or user whose certificate is in `dir`.
+fn find_owner(dir: &Path) -> Result<Option<Owner>, Failure> {
+    let file = dir.join("tls.crt");
+    if !file.exists() {
+        return Ok(None);
+    }
+
+    let owner = show::read_certificates(&file)?.first().and_then(Owner::of);
+    if owner.is_none() {
+        print_note(format_args!(
+            "{} is not renewed, because raft-cli has not created it",
+            file.display()
+        ));
+    }
+    Ok(owner)
+}
+
+/// Removes CAs from a directory whose certificate is not renewed: the CA's own, or the directory of
+/// a client with a token. A file with only such CAs stays, because it is their own certificate.
+fn remove_cas(dir: &Path, dropped: &[Certificate], files: &mut StagedFiles) -> Outcome {
+    let before = pem_files::read_if_exists(&dir.join("ca.crt"))?;
+    let after: Vec<&Certificate> = before.iter().filter(|ca| !dropped.contains(ca)).collect();
+    if after.is_empty() || after.len() == before.len() {
+        return Ok(());
+    }
+    files.write(dir, "ca.crt", &pem_files::format(after))
+}

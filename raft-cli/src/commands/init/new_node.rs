@@ -1,0 +1,161 @@
+//! Writes the directory of a node that joins an existing cluster, or replaces one of its members.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use raft_kv_client::access::ADMIN;
+use raft_kv_command_line::quoting::quote_path;
+
+use super::address::Address;
+use super::cluster::Cluster;
+use super::next_steps::{self, Step};
+use super::prometheus;
+use super::settings::{BOOTSTRAP_FILE, Settings};
+use crate::commands::certs::authority::Ca;
+use crate::commands::certs::create::{added_cas, existing_hosts};
+use crate::commands::certs::show::{certificate_dirs, read_failure};
+use crate::commands::certs::staged_files::{StagedFiles, write_failure};
+use crate::endpoints;
+use crate::failure::{Exit, Failure, Outcome};
+
+pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>, Failure> {
+    let ca = Ca::open(dir)?;
+    let dirs = certificate_dirs(dir).map_err(|error| read_failure(dir, &error))?;
+    let node_dirs: BTreeMap<u64, &PathBuf> = dirs
+        .iter()
+        .filter_map(|dir| {
+            Some((
+                dir.file_name()?
+                    .to_str()?
+                    .strip_prefix("node-")?
+                    .parse()
+                    .ok()?,
+                dir,
+            ))
+        })
+        .collect();
+    let settings = read_settings(&node_dirs)?;
+    let shared = settings.get(&id).or_else(|| settings.values().next());
+    let shared = shared.ok_or_else(|| no_settings_failure(dir))?;
+
+    let before = find_addresses(&settings, &node_dirs);
+    let mut nodes = before.clone();
+    nodes.insert(id, address.clone());
+    let cluster = Cluster::new(dir, nodes)?;
+
+    // The new node must accept every client that the others accept.
+    let mut trusted = Vec::new();
+    for dir in node_dirs.values() {
+        trusted.extend(added_cas(dir)?);
+    }
+    let mut hosts = inherited_hosts(id, &node_dirs)?;
+    hosts.retain(|host| before.values().all(|known| known.host != *host));
+    hosts.push(address.host.clone());
+
+    let mut files = StagedFiles::default();
+    cluster.write_node_credentials(&ca, id, hosts, &trusted, &mut files)?;
+    // Also record the address of each node that only the list of another node has.
+    for (&node, address) in &cluster.nodes {
+        if node == id || !settings.contains_key(&node) {
+            shared.write_for_node(&cluster, node, address, &mut files)?;
+        }
+    }
+    update_endpoints(&cluster, &dirs, &before, &mut files)?;
+    prometheus::update_targets(&cluster, &mut files)?;
+
+    // The initial members are outdated now, so no directory may bootstrap a cluster any more.
+    for dir in node_dirs.values() {
+        match fs::remove_file(dir.join(BOOTSTRAP_FILE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(write_failure(dir, &error));
+            }
+            _ => {}
+        }
+    }
+    files.commit()?;
+    Ok(next_steps::for_node(
+        &cluster,
+        id,
+        address,
+        before.contains_key(&id),
+    ))
+}
+
+fn read_settings(node_dirs: &BTreeMap<u64, &PathBuf>) -> Result<BTreeMap<u64, Settings>, Failure> {
+    let mut found = BTreeMap::new();
+    for (&id, dir) in node_dirs {
+        if let Some(settings) = Settings::read(dir, id)? {
+            found.insert(id, settings);
+        }
+    }
+    Ok(found)
+}
+
+/// The failure for a directory of `certs`. Default settings could lack an audit log, or lock out
+/// clients.
+fn no_settings_failure(dir: &Path) -> Failure {
+    let message = format!(
+        "the new node needs the settings of the others, but no node in {} has a config.toml",
+        dir.display()
+    );
+    Failure::new(Exit::NotFound, message).hint(format!(
+        "copy those of one member, such as node 1: scp root@HOST:/etc/raft-kv/config.toml {}",
+        quote_path(&dir.join("node-1/"))
+    ))
+}
+
+/// Returns the address of each node that has a directory, as far as any settings name it.
+fn find_addresses(
+    settings: &BTreeMap<u64, Settings>,
+    node_dirs: &BTreeMap<u64, &PathBuf>,
+) -> BTreeMap<u64, Address> {
+    let listed = settings.values().flat_map(Settings::listed_nodes);
+    // A node's own settings come last, and so replace what the lists of others say.
+    let own = settings
+        .iter()
+        .filter_map(|(&id, settings)| Some((id, settings.own_address(id)?)));
+    listed
+        .chain(own)
+        .filter(|(id, _)| node_dirs.contains_key(id))
+        .collect()
+}
+
+/// Returns the host names of the node that is replaced. For a new node, returns those that all
+/// nodes share, such as the name of a load balancer.
+fn inherited_hosts(id: u64, node_dirs: &BTreeMap<u64, &PathBuf>) -> Result<Vec<String>, Failure> {
+    let mut shared: Option<Vec<String>> = None;
+    for (&node, dir) in node_dirs {
+        let Some(hosts) = existing_hosts(dir)? else {
+            continue;
+        };
+        if node == id {
+            return Ok(hosts);
+        }
+        shared
+            .get_or_insert_with(|| hosts.clone())
+            .retain(|host| hosts.contains(host));
+    }
+    Ok(shared.unwrap_or_default())
+}
+
+/// Updates the endpoints in `dirs`. A file that names no member, but a load balancer, stays.
+fn update_endpoints(
+    cluster: &Cluster<'_>,
+    dirs: &[PathBuf],
+    before: &BTreeMap<u64, Address>,
+    files: &mut StagedFiles,
+) -> Outcome {
+    let was_member =
+        |endpoint: &String| before.values().any(|known| known.to_string() == *endpoint);
+    for dir in dirs {
+        let needs_update = match endpoints::read(dir)? {
+            Some(listed) => listed.iter().any(was_member),
+            None => *dir == cluster.dir.join(ADMIN),
+        };
+        if needs_update {
+            cluster.write_endpoints(dir, files)?;
+        }
+    }
+    Ok(())
+}
