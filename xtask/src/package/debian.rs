@@ -99,6 +99,9 @@ fn add_services(root: &Root) -> Result<()> {
     }
 
     root.write_executable("usr/lib/raft-kv/backup", source("backup")?)?;
+    root.write_executable("usr/bin/raft-kv-setup", source("raft-kv-setup")?)?;
+    // Changing one of these files makes dpkg stop each upgrade with a question, wherever the
+    // operator has changed it too.
     for settings in ["config.toml", "backup.env"] {
         root.write(&format!("etc/raft-kv/{settings}"), source(settings)?)?;
     }

@@ -28,7 +28,7 @@ pub(super) fn satisfies_lintian(package: &Path) -> Result<()> {
 
 pub(super) fn installs(machine: &Machine, package: &Path) -> Result<()> {
     let shown = machine.install(package)?;
-    ensure!(shown.contains("Edit /etc/raft-kv/config.toml"), "{shown}");
+    ensure!(shown.contains("raft-kv-setup node-1"), "{shown}");
 
     for binary in ["raft-kv", "raft-cli"] {
         output(machine.command_of("raft-kv", binary).arg("--version"))?;

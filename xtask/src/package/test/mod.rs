@@ -4,6 +4,7 @@
 //! would. Nothing on the machine itself changes.
 
 mod container;
+mod guide;
 mod install;
 mod machine_copy;
 mod manual;
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
 
 use self::machine_copy::Machine;
@@ -44,7 +45,9 @@ const TOOLS: [(&str, &str); 6] = [
 pub(super) enum Extent {
     /// What CI runs
     Short,
-    /// Everything, with shells, lintian, a real systemd, and tools for containers
+    /// Only the commands of the operations guide, on servers in network namespaces
+    Guide,
+    /// All that `short` tests, with shells, lintian, a real systemd, and tools for containers
     Full,
 }
 
@@ -93,6 +96,12 @@ pub(super) fn run(
     debian: Option<&Path>,
     image: Option<&Path>,
 ) -> Result<()> {
+    if extent == Extent::Guide {
+        let package = debian.context("the guide needs the Debian package")?;
+        return step("the guide works on servers", || {
+            guide::works_on_servers(package)
+        });
+    }
     let full = extent == Extent::Full;
 
     step("the manual has no errors", || {

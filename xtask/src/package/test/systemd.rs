@@ -7,12 +7,9 @@ use anyhow::{Context, Result, ensure};
 use xtask_process::Process;
 
 use super::super::output;
-use super::service::{SETTINGS, configure};
+use super::service::SETTINGS;
 use super::{Machine, WAIT_TIMEOUT};
 use crate::local::wait_for;
-
-/// The client, with the certificate that the backup uses.
-const CLIENT: &str = "env RAFT_TLS_DIR=/etc/raft-kv/admin RAFT_ENDPOINTS=localhost:7101 raft-cli";
 
 /// systemd, on the copy of this machine, with its own network. Dropping it ends everything in it.
 struct Systemd {
@@ -103,31 +100,19 @@ impl Systemd {
 /// Follows `docs/operations` for a cluster of one node: certificates, service and backup.
 pub(super) fn runs_services(machine: &Machine) -> Result<()> {
     let example = machine.read(SETTINGS)?;
-    let settings = configure(machine, 1, "1=localhost:7101")?;
-    fs::rename(machine.path(&settings), machine.path(SETTINGS))?;
+    let variables = machine.read("/etc/raft-kv/backup.env")?;
 
     let systemd = Systemd::boot(machine)?;
-    for certificate in ["ca", "node 1", "client admin"] {
-        systemd.run(&format!("raft-cli certs {certificate} --dir /root/certs"))?;
-    }
-    systemd.run("cp /root/certs/node-1/* /etc/raft-kv/tls/")?;
-    systemd.run("cp /root/certs/admin/* /etc/raft-kv/admin/")?;
-    systemd.run("chown -R raft-kv: /etc/raft-kv/tls /etc/raft-kv/admin")?;
+    systemd.run("ip address add 10.0.0.1 dev lo")?;
+    systemd.run("raft-cli init --dir /root/certs 10.0.0.1")?;
+    systemd.run("raft-kv-setup /root/certs/node-1")?;
+    systemd.run("raft-cli --timeout 30s put colour red")?;
 
-    let tls = machine.read(SETTINGS)?.replace("#tls_dir", "tls_dir");
-    fs::write(machine.path(SETTINGS), tls)?;
-    let variables = machine.read("/etc/raft-kv/backup.env")?;
-    let reachable = variables.replace("#RAFT_TLS_DIR", "RAFT_TLS_DIR");
-    fs::write(machine.path("/etc/raft-kv/backup.env"), reachable)?;
-
-    systemd.run("systemctl enable --now raft-kv raft-kv-backup.timer")?;
-    systemd.run(&format!("{CLIENT} --timeout 30s put colour red"))?;
-
-    systemd.run("systemctl reload raft-kv")?;
+    systemd.run("raft-cli certs renew --dir /root/certs && raft-kv-setup /root/certs/node-1")?;
     systemd.run("systemctl kill --signal=KILL raft-kv")?;
     // systemd starts it again.
     wait_for("the node to be back", WAIT_TIMEOUT, || {
-        let colour = systemd.run(&format!("{CLIENT} get colour"))?;
+        let colour = systemd.run("raft-cli get colour")?;
         let restarts = systemd.run("systemctl show --property=NRestarts --value raft-kv")?;
         ensure!(
             colour == "red\n" && restarts == "1\n",
@@ -138,6 +123,7 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
 
     systemd.run("systemctl start raft-kv-backup")?;
     only_backup(&systemd)?;
+    systemd.run("test ! -e /var/lib/raft-kv/bootstrap")?;
 
     backup_reports_expiring_certificate(&systemd)?;
     restores(&systemd)?;
@@ -150,10 +136,11 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
     fs::write(machine.path(SETTINGS), example)?;
     fs::write(machine.path("/etc/raft-kv/backup.env"), variables)?;
     for left in [
-        "/var/lib/raft-kv/node-1",
+        "/var/lib/raft-kv/node",
         "/var/lib/raft-kv/old",
         "/etc/raft-kv/tls",
-        "/etc/raft-kv/admin",
+        "/etc/raft-kv/backup",
+        "/var/log/raft-kv",
         "/var/lib/raft-kv/backups",
     ] {
         fs::remove_dir_all(machine.path(left))?;
@@ -172,8 +159,10 @@ fn only_backup(systemd: &Systemd) -> Result<String> {
 fn backup_reports_expiring_certificate(systemd: &Systemd) -> Result<()> {
     systemd.run(&format!("rm {}", only_backup(systemd)?))?;
     let backdate = include_str!("backdate.sh");
-    systemd.run(&format!("certs=/root/certs name=admin days=20\n{backdate}"))?;
-    systemd.run("cp /root/certs/admin/tls.crt /etc/raft-kv/admin/")?;
+    systemd.run(&format!(
+        "certs=/root/certs name=node-1/backup days=20\n{backdate}"
+    ))?;
+    systemd.run("cp /root/certs/node-1/backup/tls.crt /etc/raft-kv/backup/")?;
 
     let mut backup = systemd.command("systemctl");
     let status = backup.args(["start", "raft-kv-backup"]).output()?.status;
@@ -190,18 +179,18 @@ fn backup_reports_expiring_certificate(systemd: &Systemd) -> Result<()> {
 
 /// Restores a backup as `docs/operations/backups.md` says.
 fn restores(systemd: &Systemd) -> Result<()> {
-    systemd.run(&format!("{CLIENT} put colour blue"))?;
+    systemd.run("raft-cli put colour blue")?;
     let backup = only_backup(systemd)?;
 
     systemd.run("systemctl stop raft-kv")?;
-    systemd.run("mv /var/lib/raft-kv/node-1 /var/lib/raft-kv/old")?;
+    systemd.run("mv /var/lib/raft-kv/node /var/lib/raft-kv/old")?;
     systemd.run(&format!(
-        "raft-kv restore {backup} --data-dir /var/lib/raft-kv/node-1 --id 1 --cluster 1=localhost:7101"
+        "raft-kv restore {backup} --data-dir /var/lib/raft-kv/node --id 1 --cluster 1=10.0.0.1:7101"
     ))?;
-    systemd.run("chown -R raft-kv: /var/lib/raft-kv/node-1")?;
+    systemd.run("chown -R raft-kv: /var/lib/raft-kv/node")?;
 
     systemd.run("systemctl start raft-kv")?;
-    let colour = systemd.run(&format!("{CLIENT} --timeout 30s get colour"))?;
+    let colour = systemd.run("raft-cli --timeout 30s get colour")?;
     ensure!(colour == "red\n", "restored: {colour}");
     Ok(())
 }
