@@ -89,7 +89,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Once it expires, no peer or client can connect to the node. Renew the certificate with `raft-cli certs node`."
+          description: "Once it expires, no peer or client can connect to the node. Renew the certificate with `raft-cli certs renew`."
 
       - alert: RaftKvCertificatesFailed
         expr: raft_kv_certificates_failed{job="etcd-raft-kv"} == 1

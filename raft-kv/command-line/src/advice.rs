@@ -140,7 +140,7 @@ fn for_any_application(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
         ProblemKind::DetailsInStatus => "see `raft-cli status`".into(),
         ProblemKind::NeedsUpgrade => "`raft-cli status` names the nodes to upgrade".into(),
-        ProblemKind::CertificateExpires => "renew it with `raft-cli certs node`".into(),
+        ProblemKind::CertificateExpires => "renew it with `raft-cli certs renew`".into(),
         ProblemKind::ClientCertificatesExpire => {
             "renew it, and restart a client that keeps its connection".into()
         }
