@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::manual::{self, COMPLETIONS};
 use super::root_dir::{Root, read};
-use super::{Release, architecture, output};
+use super::{Release, architecture, output, system_library_folder};
 use crate::cargo::workspace_root;
 
 /// The folders with documents. They keep their paths, because links and hints name those.
@@ -211,10 +211,8 @@ fn libraries(release: &Release) -> Result<String> {
         "Source: raft-kv\n\nPackage: raft-kv\nArchitecture: any\n",
     )?;
 
-    // Prefer the distribution's libraries to those of a compiler that was installed without a package.
-    let triplet = output(Command::new("dpkg-architecture").arg("-qDEB_HOST_MULTIARCH"))?;
     let mut command = Command::new("dpkg-shlibdeps");
-    command.arg(format!("-l/lib/{}", triplet.trim_end()));
+    command.arg(format!("-l{}", system_library_folder()?));
     let binaries: [&Path; 2] = [&release.binaries.server, &release.binaries.client];
     command
         .arg("-O")

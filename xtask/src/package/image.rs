@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use super::root_dir::{Root, read};
-use super::{Release, architecture, output};
+use super::{Release, architecture, output, system_library_folder};
 
 /// The user and the group of the node, which need no name outside of the image.
 const USER: &str = "65532";
@@ -172,7 +172,11 @@ pub(super) fn tar(
 
 /// The files of the libraries that a binary loads, and of the loader.
 fn libraries(binary: &Path) -> Result<BTreeSet<String>> {
-    let list = output(Command::new("ldd").arg(binary))?;
+    let list = output(
+        Command::new("ldd")
+            .arg(binary)
+            .env("LD_LIBRARY_PATH", system_library_folder()?),
+    )?;
     // A line is `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)` for the loader.
     let paths = list.split_whitespace().filter(|word| word.starts_with('/'));
     Ok(paths.map(str::to_owned).collect())

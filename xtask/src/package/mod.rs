@@ -121,6 +121,13 @@ pub(crate) fn image_for_test(binaries_folder: &Path) -> Result<PathBuf> {
     image::create(&Release::prepare(Some(binaries_folder))?)
 }
 
+/// The directory of the distribution's libraries. A compiler that was installed without a package
+/// may have its own, which neither dpkg nor the loader in an image can find.
+fn system_library_folder() -> Result<String> {
+    let triplet = output(Command::new("dpkg-architecture").arg("-qDEB_HOST_MULTIARCH"))?;
+    Ok(format!("/lib/{}", triplet.trim_end()))
+}
+
 impl Release {
     fn prepare(binaries_folder: Option<&Path>) -> Result<Release> {
         let epoch = epoch()?;
