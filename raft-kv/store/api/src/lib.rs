@@ -51,9 +51,9 @@ pub use query::{KeyValue, Query, QueryReply, RedactedValue, SortBy};
 pub use raft_node_protocol::{
     AccessMode, Activity, Admin, AdminReply, Advisor, Alarm, AlarmKind, BackupChunk, CorruptFile,
     FileKind, Freshness, Header, LeaderHint, MemberAddresses, MemberStatus, NodeRole, NodeStatus,
-    PAUSE_MS_MAX, Problem, ProblemKind, Protocol, QuotaUse, ScrubReport, SessionId, SessionReply,
-    StoreCounts, bytes_text, counted, days_until, escape, escape_json, expires_in, host_of,
-    release, state_percent, unescape,
+    PAUSE_MS_MAX, Problem, ProblemKind, Protocol, QuotaUse, ScrubReport, SecuritySettings,
+    SessionId, SessionReply, SettingValue, StoreCounts, bytes_text, counted, days_until, escape,
+    escape_json, expires_in, host_of, release, state_percent, unescape,
 };
 pub use range_set::RangeSet;
 pub use status::KvStatus;

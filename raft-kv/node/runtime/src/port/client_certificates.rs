@@ -92,3 +92,44 @@ fn client_id(certificate: &Certificate, remote: Option<IpAddr>) -> Option<Client
 fn unix_now_seconds() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use tokio::sync::watch;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    fn client_with(renewal_period: Range<u64>) -> Security {
+        const NAME: &str = "web.user.raft-kv.internal";
+        let certificate = Certificate::new([NAME.into()], |name| name == NAME, watch::channel(0).1);
+        Security {
+            tls: true,
+            certificate: Some(certificate.with_renewal_period(Some(renewal_period))),
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "slow; use cargo xtask test"]
+    async fn a_certificate_that_becomes_due_on_an_open_connection_is_reported() {
+        let certificates = ClientCertificates::default();
+        let now = unix_now_seconds();
+        let client = client_with(now + 2..now + 3600);
+        let reported = async {
+            while certificates.expiring().is_empty() {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+
+        tokio::select! {
+            _ = certificates.follow(&client, None) => {}
+            result = timeout(Duration::from_secs(60), reported) => result.unwrap(),
+        }
+
+        certificates.update();
+        let expected = "the certificate of user web expires within a day";
+        assert_eq!(certificates.problem().unwrap().text, expected);
+    }
+}
