@@ -193,6 +193,12 @@ pub(crate) fn connect(global: &GlobalOptions) -> Result<Client, Failure> {
 /// Builds the options of the client from the global command-line options.
 pub(crate) fn client_options(global: &GlobalOptions) -> Result<Options, Failure> {
     let token = global.token_file.as_ref().map(|path| read_token(path));
+    if let Some(dir) = &global.tls_dir
+        && matches!(dir.try_exists(), Ok(false))
+    {
+        let message = format!("the directory {} does not exist", dir.display());
+        return Err(Failure::from(ConnectError::Tls(message)));
+    }
     // Require a client certificate only without a token. With a token, `ca.crt` is enough.
     if token.is_none()
         && let Some(dir) = &global.tls_dir

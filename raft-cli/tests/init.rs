@@ -155,6 +155,25 @@ fn failed_command_changes_no_file() {
 }
 
 #[test]
+fn mistyped_host_of_a_new_cluster_is_corrected_by_starting_over() {
+    let operator = Operator::after("raft-cli init localhost:1 localhost:2 localhost:33");
+    let advice = "delete all but the CA in certs";
+    operator.fails_without_change("raft-cli init --node 3 localhost:3", advice);
+
+    let corrected = "raft-cli init localhost:1 localhost:2 localhost:3";
+    operator.fails_without_change(corrected, advice);
+    operator.succeeds(&format!(
+        "rm -r certs/{{node-*,admin,monitor}}; {corrected}"
+    ));
+}
+
+#[test]
+fn missing_directory_is_named_as_the_cause() {
+    let status = "raft-cli --endpoints 127.0.0.1:1 --tls-dir certs/admin status";
+    Operator::after("true").fails_without_change(status, "certs/admin does not exist");
+}
+
+#[test]
 fn renewal_replaces_every_key_and_keeps_identities_and_added_cas() {
     let operator = Operator::after(&format!(
         "{THREE_SERVERS}; raft-cli certs client web; raft-cli certs node 2 --host lb.example
@@ -315,10 +334,9 @@ fn unusable_ca_of_a_company_is_explained() {
     operator.succeeds(&company_ca_script("rsa:2048", ""));
     operator
         .succeeds("openssl rsa -traditional -in certs/ca/ca.key -out KEY; cp KEY certs/ca/ca.key");
-    operator.fails_without_change(THREE_SERVERS, "`openssl pkey -in KEY -out ca.key`");
-    operator.succeeds(&format!(
-        "openssl pkey -in KEY -out certs/ca/ca.key; {THREE_SERVERS}"
-    ));
+    let advice = "openssl pkey -in certs/ca/ca.key -out certs/ca/ca.new && mv certs/ca/ca.new certs/ca/ca.key";
+    operator.fails_without_change(THREE_SERVERS, advice);
+    operator.succeeds(&format!("{advice}; {THREE_SERVERS}"));
 }
 
 #[test]

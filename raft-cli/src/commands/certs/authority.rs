@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use raft_kv_command_line::quoting::quote_path;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SigningKey,
@@ -78,7 +79,8 @@ impl Ca {
         let certificate_file = dir.join("ca/ca.crt");
         let key_file = dir.join("ca/ca.key");
         if !certificate_file.exists() {
-            let hint = "`raft-cli certs ca` creates a CA; --dir names the directory that has it";
+            let hint = "name your cluster's directory with --dir; only a new cluster needs a new \
+                        CA, from `raft-cli init` or `raft-cli certs ca`";
             return Err(missing_file_failure(&certificate_file).hint(hint));
         }
         let trusted = pem_files::read(&certificate_file)?;
@@ -198,8 +200,11 @@ fn read_key(file: &Path) -> Result<KeyPair, Failure> {
             "{} has no valid private key in PEM format: RSA, P-256, P-384 or Ed25519, as PKCS #8 without a password",
             file.display()
         );
-        Failure::new(Exit::Other, message)
-            .hint("`openssl pkey -in KEY -out ca.key` converts and decrypts a key")
+        // OpenSSL empties its output before it reads its input, so they must differ.
+        let (key, new) = (quote_path(file), quote_path(&file.with_extension("new")));
+        Failure::new(Exit::Other, message).hint(format!(
+            "convert and decrypt it: openssl pkey -in {key} -out {new} && mv {new} {key}"
+        ))
     })
 }
 

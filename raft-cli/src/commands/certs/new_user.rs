@@ -27,7 +27,9 @@ pub(crate) async fn add_with_certificate(
     let user_dir = dir.join(name);
     if user_dir.exists() {
         let message = format!("{} already exists", user_dir.display());
-        return Err(Failure::usage(message).hint("to use its certificate, leave out --certificate"));
+        return Err(Failure::usage(message).hint(format!(
+            "if `raft-cli user list` lacks {name}, add the user without --certificate"
+        )));
     }
     let ca = Ca::open(dir)?;
     check_ca_of_cluster(context, &ca, dir)?;
@@ -40,15 +42,18 @@ pub(crate) async fn add_with_certificate(
     }
 
     let (_, access) = read_access(context).await?;
+    let dir_option = quote_option("--dir", dir);
+    let create_later = format!("`raft-cli certs client {name} {dir_option}`");
+    if access.is_user_name_taken(name) {
+        let message = format!("user {name} already exists");
+        return Err(Failure::new(Exit::Rejected, message)
+            .hint(format!("{create_later} creates only its certificate")));
+    }
+
     add_user(context)
         .await
         .map_err(|failure| match failure.exit {
-            Exit::Unknown => {
-                let dir = quote_option("--dir", dir);
-                failure.hint(format!(
-                    "if the user exists now, run `raft-cli certs client {name} {dir}`"
-                ))
-            }
+            Exit::Unknown => failure.hint(format!("if the user exists now, run {create_later}")),
             _ => failure,
         })?;
     files.commit()?;

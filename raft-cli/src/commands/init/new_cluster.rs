@@ -50,6 +50,14 @@ pub(super) fn write(dir: &Path, addresses: Vec<Address>) -> Result<Vec<Step>, Fa
     Ok(next_steps::for_cluster(&cluster))
 }
 
+/// Says how to correct the hosts of a cluster that has never formed.
+pub(super) fn start_over_advice(dir: &Path) -> String {
+    format!(
+        "to correct a cluster that has never formed, delete all but the CA in {}, and repeat `raft-cli init` with all hosts",
+        dir.display()
+    )
+}
+
 /// Fails if `dir` has files of a node or a user, which may belong to a running cluster.
 fn check_unused(dir: &Path) -> Outcome {
     if !dir.exists() {
@@ -60,8 +68,10 @@ fn check_unused(dir: &Path) -> Outcome {
         let files = ["tls.key", "tls.crt", settings::FILE].map(|name| used.join(name));
         if let Some(file) = files.iter().find(|file| file.exists()) {
             let message = format!("{} belongs to an existing cluster", file.display());
-            return Err(Failure::usage(message)
-                .hint("use --dir for another cluster, or --node to add a node to this one"));
+            return Err(Failure::usage(message).hint(format!(
+                "use --dir for another cluster, or --node to add a node to a running one; {}",
+                start_over_advice(dir)
+            )));
         }
     }
     Ok(())

@@ -8,7 +8,8 @@ use raft_kv_client::access::ADMIN;
 use raft_kv_command_line::quoting::quote_path;
 
 use super::address::Address;
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Placement};
+use super::new_cluster::start_over_advice;
 use super::next_steps::{self, Step};
 use super::prometheus;
 use super::settings::{BOOTSTRAP_FILE, Settings};
@@ -18,6 +19,7 @@ use crate::commands::certs::show::{certificate_dirs, read_failure};
 use crate::commands::certs::staged_files::{StagedFiles, write_failure};
 use crate::endpoints;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::output::print_note;
 
 pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>, Failure> {
     let ca = Ca::open(dir)?;
@@ -43,6 +45,7 @@ pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>,
     let mut nodes = before.clone();
     nodes.insert(id, address.clone());
     let cluster = Cluster::new(dir, nodes)?;
+    check_formed(&cluster, &node_dirs)?;
 
     // The new node must accept every client that the others accept.
     let mut trusted = Vec::new();
@@ -80,6 +83,26 @@ pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>,
         address,
         before.contains_key(&id),
     ))
+}
+
+/// A node can only join a cluster that has formed. A local node then deletes its list of initial
+/// members, but a server deletes only its own copy.
+fn check_formed(cluster: &Cluster<'_>, node_dirs: &BTreeMap<u64, &PathBuf>) -> Outcome {
+    let can_bootstrap = |dir: &&PathBuf| dir.join(BOOTSTRAP_FILE).exists();
+    if !node_dirs.values().all(can_bootstrap) {
+        return Ok(());
+    }
+
+    let advice = start_over_advice(cluster.dir);
+    if cluster.placement == Placement::OneMachine {
+        return Err(
+            Failure::usage("the cluster has not formed, so no node can join it").hint(advice),
+        );
+    }
+    print_note(format_args!(
+        "the node can only join a running cluster; {advice}"
+    ));
+    Ok(())
 }
 
 fn read_settings(node_dirs: &BTreeMap<u64, &PathBuf>) -> Result<BTreeMap<u64, Settings>, Failure> {

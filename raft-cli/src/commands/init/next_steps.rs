@@ -62,16 +62,17 @@ pub(super) fn for_node(
     replaces_member: bool,
 ) -> Vec<Step> {
     let mut steps = start_nodes(cluster, &[(id, address)]);
-    // A replacement gets the role of the old member.
-    let role = if replaces_member { "" } else { " --voter" };
+    let (text, role) = if replaces_member {
+        let text = "Add it in the role of the old member, or with --voter if there is none:";
+        (text, "")
+    } else {
+        ("Add it to the cluster:", " --voter")
+    };
     let add = format!(
         "--timeout 10m member add {id} {}{role}",
         quote(address.to_string())
     );
-    steps.push(Step::new(
-        "Add it to the cluster:",
-        [as_admin(cluster, &add)],
-    ));
+    steps.push(Step::new(text, [as_admin(cluster, &add)]));
     steps
 }
 
