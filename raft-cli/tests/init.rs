@@ -200,6 +200,19 @@ fn renewal_replaces_every_key_and_keeps_identities_and_added_cas() {
 }
 
 #[test]
+fn renewal_leaves_the_certificate_of_another_cluster_alone() {
+    let operator = Operator::after(&format!(
+        "{THREE_SERVERS}; raft-cli init --dir staging a b c; cp -r staging/admin certs/staging"
+    ));
+
+    operator
+        .run("raft-cli certs renew")
+        .assert_exit_code(0)
+        .assert_stderr_has("certs/staging/tls.crt is not renewed");
+    operator.succeeds("diff -r staging/admin certs/staging");
+}
+
+#[test]
 fn only_the_named_or_replaced_ca_is_dropped() {
     let operator = Operator::after(&format!(
         "{THREE_SERVERS}; raft-cli certs ca --dir company; raft-cli certs ca --dir new

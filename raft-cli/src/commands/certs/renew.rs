@@ -23,12 +23,13 @@ pub(super) fn renew_all(
         Some(file) => read_cas_to_drop(file, &ca)?,
         None => Vec::new(),
     };
+    let own_cas = ca.trusted.clone();
     ca.trusted.retain(|trusted| !dropped.contains(trusted));
 
     let dirs = show::certificate_dirs(dir).map_err(|error| show::read_failure(dir, &error))?;
     let mut renewed = Vec::new();
     for dir in dirs {
-        let Some(owner) = find_owner(&dir)? else {
+        let Some(owner) = find_owner(&dir, &own_cas)? else {
             remove_cas(&dir, &dropped, files)?;
             continue;
         };
@@ -39,8 +40,12 @@ pub(super) fn renew_all(
     }
 
     if renewed.is_empty() {
-        let message = format!("{} has no certificate of a node or a user", dir.display());
-        return Err(Failure::new(Exit::NotFound, message));
+        let message = format!(
+            "{} has no certificate that its CA has signed",
+            dir.display()
+        );
+        return Err(Failure::new(Exit::NotFound, message)
+            .hint("create certificates with `raft-cli certs node` and `certs client`"));
     }
     Ok(renewed)
 }
@@ -54,10 +59,20 @@ fn read_cas_to_drop(file: &Path, ca: &Ca) -> Result<Vec<Certificate>, Failure> {
     Ok(dropped)
 }
 
-/// Returns the node or user whose certificate is in `dir`.
-fn find_owner(dir: &Path) -> Result<Option<Owner>, Failure> {
+/// Returns the node or user whose certificate is in `dir`, if one of `own_cas` has signed it.
+fn find_owner(dir: &Path, own_cas: &[Certificate]) -> Result<Option<Owner>, Failure> {
     let file = dir.join("tls.crt");
     if !file.exists() {
+        return Ok(None);
+    }
+
+    // The administrator of another cluster must keep its key, and get no access to this cluster.
+    let certificate = &pem_files::read(&file)?[0];
+    if !own_cas.iter().any(|ca| ca.has_signed(certificate)) {
+        print_note(format_args!(
+            "{} is not renewed, because another CA has signed it",
+            file.display()
+        ));
         return Ok(None);
     }
 
