@@ -333,6 +333,28 @@ fn intermediate_ca_of_a_company_signs_all_certificates() {
 
 #[test]
 #[ignore = "needs openssl"]
+fn added_root_of_a_company_stays_until_it_is_dropped_with_its_intermediate_ca() {
+    let operator = Operator::after(&company_ca_script("ed25519", ""));
+    operator.succeeds(&format!(
+        "{THREE_SERVERS}; cat root.crt >> certs/node-1/ca.crt
+        raft-cli certs renew; raft-cli init --node 4 10.0.0.4"
+    ));
+    for dir in ["node-1", "node-4"] {
+        assert!(operator.trusts(dir, "root.crt"), "{dir}");
+    }
+
+    operator.succeeds(
+        "cp certs/ca/ca.crt old.crt; raft-cli certs ca --dir new
+        cat new/ca/ca.crt >> certs/ca/ca.crt; cp new/ca/ca.key certs/ca; raft-cli certs renew",
+    );
+    let drop_old = "raft-cli certs renew --drop-ca old.crt";
+    operator.fails_without_change(drop_old, "node-1 would still trust the dropped CA");
+    operator.succeeds(&format!("cat root.crt >> old.crt; {drop_old}"));
+    assert!(!operator.trusts("node-1", "root.crt"));
+}
+
+#[test]
+#[ignore = "needs openssl"]
 fn unusable_ca_of_a_company_is_explained() {
     let constrained = "-addext 'nameConstraints=critical,permitted;DNS:example.com'";
     let operator = Operator::after(&company_ca_script("rsa:2048", constrained));

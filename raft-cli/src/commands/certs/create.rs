@@ -80,7 +80,10 @@ pub(crate) fn added_cas(dir: &Path) -> Result<Vec<Certificate>, Failure> {
     let mut trusted = pem_files::read_if_exists(&dir.join("ca.crt"))?;
     // A certificate that cannot be read is about to be replaced.
     let chain = pem_files::read(&dir.join("tls.crt")).unwrap_or_default();
-    trusted.retain(|ca| !chain.iter().any(|own| ca.has_signed(own)));
+    // A company's root stays, although it is above that CA, because it has other clients too.
+    if let Some(own) = chain.first() {
+        trusted.retain(|ca| !ca.has_signed(own));
+    }
     Ok(trusted)
 }
 

@@ -35,6 +35,7 @@ pub(super) fn renew_all(
         };
         let mut added = create::added_cas(&dir)?;
         added.retain(|trusted| !dropped.contains(trusted));
+        check_not_trusted_indirectly(&dir, &dropped, ca.trusted.iter().chain(&added))?;
         create::write(&ca, &dir, &owner, days, &added, files)?;
         renewed.push(dir.join("tls.crt"));
     }
@@ -57,6 +58,22 @@ fn read_cas_to_drop(file: &Path, ca: &Ca) -> Result<Vec<Certificate>, Failure> {
         return Err(Failure::usage(message).hint("see \"Rotate the CA\" in docs/operations/tls.md"));
     }
     Ok(dropped)
+}
+
+/// Fails if `dir` would still accept the certificates of a dropped CA, through the root above it.
+fn check_not_trusted_indirectly<'a>(
+    dir: &Path,
+    dropped: &[Certificate],
+    mut trusted: impl Iterator<Item = &'a Certificate>,
+) -> Outcome {
+    if trusted.any(|root| dropped.iter().any(|ca| root.has_signed(ca))) {
+        let message = format!(
+            "{} would still trust the dropped CA, through the CA that has signed it",
+            dir.display()
+        );
+        return Err(Failure::usage(message).hint("add that CA to the file for --drop-ca"));
+    }
+    Ok(())
 }
 
 /// Returns the node or user whose certificate is in `dir`, if one of `own_cas` has signed it.
