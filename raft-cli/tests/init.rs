@@ -393,6 +393,9 @@ fn added_client_needs_only_its_directory() {
     operator.succeeds(&format!("{add} web --allow 'rw:web/*'"));
     operator.fails_without_change(&format!("{add} web"), "certs/web already exists");
 
+    operator.succeeds(&format!(
+        "{add} backup; raft-cli --tls-dir certs/backup snapshot save backup.snap"
+    ));
     operator.succeeds("RAFT_TLS_DIR=certs/web raft-cli put web/colour red");
     operator
         .run("raft-cli --tls-dir certs/web put other 1")

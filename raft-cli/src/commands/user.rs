@@ -203,6 +203,12 @@ async fn add_user(
             let message = format!("user {name} was removed, and its certificate would work again");
             return Err(Failure::new(Exit::Rejected, message).hint("choose another name"));
         }
+        // A new cluster already has `backup`. Without its grant, the daily backups would fail.
+        if access.users.contains_key(name) && grants.is_empty() && roles.is_empty() {
+            return Ok(format!(
+                "user {name} already exists, and keeps its permissions"
+            ));
+        }
 
         let mut user = User {
             roles: roles.iter().cloned().collect(),
