@@ -107,6 +107,13 @@ setup_rejects_the_wrong_directory() {
   cmp certs/node-1/tls.crt "$servers/1/root/etc/raft-kv/tls/tls.crt"
 }
 
+setup_drops_no_ca_that_was_added_on_the_server() {
+  local trusted=$servers/1/root/etc/raft-kv/tls/ca.crt
+  cat other/ca/ca.crt >>"$trusted"
+  fails_with 'locked out' ssh root@10.0.0.1 raft-kv-setup node-1
+  cat certs/node-1/ca.crt >"$trusted"
+}
+
 renewal_and_rotation() {
   cp -r certs before
   has_lines 2 tls.md 'Renew certificates'
@@ -179,6 +186,7 @@ PATH=$PATH:$PWD/installed/usr/bin
 
 first_day
 setup_rejects_the_wrong_directory
+setup_drops_no_ca_that_was_added_on_the_server
 renewal_and_rotation
 disk_loss_and_restore
 membership_changes
