@@ -239,7 +239,9 @@ END
 
 schedule_backups() {
   create_claim backups
-  upgrade --set backup.claimName=backups --set backup.tlsSecretName=raft-kv-backup
+  upgrade --set backup.claimName=backups
+  kubectl get cronjob raft-kv-backup -o yaml | grep 'secretName: raft-kv-backup$' > /dev/null ||
+    fail "the backup job does not have the certificate of the user backup"
 }
 
 run_backup_job() {

@@ -97,6 +97,16 @@ release keeps its domain, because the membership on its volumes contains it.
 {{ .Values.tls.secretName | default (printf "%s-tls" (include "raft-kv.fullname" .)) }}
 {{- end }}
 
+{{/* The secret of the user `backup`, or nothing if there is none. */}}
+{{- define "raft-kv.backupSecretName" -}}
+{{- $name := printf "%s-backup" (include "raft-kv.fullname" .) }}
+{{- if .Values.backup.tlsSecretName }}
+{{- .Values.backup.tlsSecretName }}
+{{- else if lookup "v1" "Secret" .Release.Namespace $name | dig "data" "tls.crt" "" }}
+{{- $name }}
+{{- end }}
+{{- end }}
+
 {{/*
 A security context, for a list of the root context, the name of the value, and its default.
 `--reuse-values` hides the defaults that are newer than the release, such as `nameOverride`.

@@ -44,6 +44,6 @@ spec:
             - name: backups
               persistentVolumeClaim:
                 claimName: {{ .Values.backup.claimName }}
-            {{- $secret := .Values.backup.tlsSecretName | default (include "raft-kv.tlsSecretName" .) }}
+            {{- $secret := include "raft-kv.backupSecretName" . | default (include "raft-kv.tlsSecretName" .) }}
             {{- include "raft-kv.tlsVolume" $secret | nindent 12 }}
 {{- end }}
