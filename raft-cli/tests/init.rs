@@ -245,14 +245,15 @@ fn new_node_gets_the_settings_of_a_cluster_that_was_set_up_by_hand() {
     let replace = "raft-cli init --node 1 10.0.0.9";
     operator.fails_without_change(
         replace,
-        "scp root@HOST:/etc/raft-kv/config.toml certs/node-1/",
+        "scp root@HOST:/etc/raft-kv/config.toml root@HOST:/etc/raft-kv/tls/ca.crt certs/node-1/",
     );
     operator.succeeds("cp config.toml certs/node-2");
     operator.fails_without_change(replace, "does not have `id = 2`");
 
     let steps = operator.succeeds(&format!(
-        "mv certs/node-2/config.toml certs/node-1; {replace}"
+        "mv certs/node-2/config.toml certs/node-1; {replace} 2>&1"
     ));
+    assert!(steps.contains("user add backup"), "{steps}");
     assert!(steps.ends_with("member add 1 10.0.0.9:7101\n"), "{steps}");
     let steps = operator.succeeds("rm -r certs/node-2; raft-cli init --node 4 10.0.0.4");
     assert!(

@@ -25,8 +25,9 @@ pub(super) use self::format::{format_grants, format_quota, grant_parser};
 /// users and roles, which needs the user `admin` or the role `root`. `access close` is like
 /// `etcdctl auth enable`.
 ///
-/// Before you close access, create the users. The leader then counts the requests that their permissions would not
-/// allow, and `access show` reports them. Stale reads and watches on other nodes are not counted.
+/// Before you close access, create the users. The leader then counts the requests that their
+/// permissions would not allow, and `access show` reports them. Stale reads and watches on other
+/// nodes are not counted.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:

@@ -15,7 +15,7 @@ use super::prometheus;
 use super::settings::{BOOTSTRAP_FILE, Settings};
 use crate::commands::certs::authority::Ca;
 use crate::commands::certs::create::{added_cas, existing_hosts};
-use crate::commands::certs::show::{certificate_dirs, read_failure};
+use crate::commands::certs::show::{BACKUP_DIR, certificate_dirs, read_failure};
 use crate::commands::certs::staged_files::{StagedFiles, write_failure};
 use crate::endpoints;
 use crate::failure::{Exit, Failure, Outcome};
@@ -56,6 +56,8 @@ pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>,
     hosts.retain(|host| before.values().all(|known| known.host != *host));
     hosts.push(address.host.clone());
 
+    let has_daily_backups = node_dirs.values().any(|dir| dir.join(BACKUP_DIR).exists());
+
     let mut files = StagedFiles::default();
     cluster.write_node_credentials(&ca, id, hosts, &trusted, &mut files)?;
     // Also record the address of each node that only the list of another node has.
@@ -77,6 +79,14 @@ pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>,
         }
     }
     files.commit()?;
+
+    // A cluster that was set up by hand may lack the user, and only an administrator may add it.
+    if cluster.placement == Placement::Servers && !has_daily_backups {
+        print_note(
+            "the node's daily backup needs the user backup; if the cluster lacks it, run \
+            `raft-cli user add backup --allow 'r:*'`",
+        );
+    }
     Ok(next_steps::for_node(
         &cluster,
         id,
@@ -123,7 +133,8 @@ fn no_settings_failure(dir: &Path) -> Failure {
         dir.display()
     );
     Failure::new(Exit::NotFound, message).hint(format!(
-        "copy those of one member, such as node 1: scp root@HOST:/etc/raft-kv/config.toml {}",
+        "copy the settings and CAs of one member, such as node 1: \
+        scp root@HOST:/etc/raft-kv/config.toml root@HOST:/etc/raft-kv/tls/ca.crt {}",
         quote_path(&dir.join("node-1/"))
     ))
 }
