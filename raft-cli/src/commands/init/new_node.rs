@@ -26,16 +26,7 @@ pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>,
     let dirs = certificate_dirs(dir).map_err(|error| read_failure(dir, &error))?;
     let node_dirs: BTreeMap<u64, &PathBuf> = dirs
         .iter()
-        .filter_map(|dir| {
-            Some((
-                dir.file_name()?
-                    .to_str()?
-                    .strip_prefix("node-")?
-                    .parse()
-                    .ok()?,
-                dir,
-            ))
-        })
+        .filter_map(|dir| Some((node_id_of(dir)?, dir)))
         .collect();
     let settings = read_settings(&node_dirs)?;
     let shared = settings.get(&id).or_else(|| settings.values().next());
@@ -113,6 +104,12 @@ fn check_formed(cluster: &Cluster<'_>, node_dirs: &BTreeMap<u64, &PathBuf>) -> O
         "the node can only join a running cluster; {advice}"
     ));
     Ok(())
+}
+
+/// The id in the name of a node's directory. `None` for any other directory.
+fn node_id_of(dir: &Path) -> Option<u64> {
+    let name = dir.file_name()?.to_str()?;
+    name.strip_prefix("node-")?.parse().ok()
 }
 
 fn read_settings(node_dirs: &BTreeMap<u64, &PathBuf>) -> Result<BTreeMap<u64, Settings>, Failure> {
