@@ -241,7 +241,7 @@ fn certs_explains_invalid_files_and_names() {
     fails(
         &["node", "1"],
         3,
-        "there is no certs/ca/ca.crt\nhint: `raft-cli certs ca`",
+        "there is no certs/ca/ca.crt\nhint: name your cluster's directory with --dir",
     );
     fails(&["show"], 3, "cannot read certs: No such file");
     certificates.run_successfully(&["ca"]);
