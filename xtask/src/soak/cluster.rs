@@ -204,6 +204,13 @@ impl Cluster {
         })
     }
 
+    /// Lets the cluster run until the alarms of each node have been checked a few times.
+    pub(crate) fn observe(&self) -> Result<()> {
+        const CHECKS_PER_NODE: u64 = 4;
+        let nodes = self.local.ids().len() as u64;
+        self.monitor.wait_for_checks(CHECKS_PER_NODE * nodes)
+    }
+
     /// Replaces all certificates, and waits until the nodes have reloaded them by themselves.
     pub(super) fn renew_certificates(&mut self) -> Result<()> {
         const EXPIRY: &str = "raft_kv_certificate_expiry_seconds";

@@ -144,6 +144,13 @@ impl Monitor {
         self.shared.cases.require(ALARM_CHECKS, 2 * intervals)
     }
 
+    /// Waits until the alarms of the nodes have been checked `count` more times.
+    pub(super) fn wait_for_checks(&self, count: u64) -> Result<()> {
+        let cases = &self.shared.cases;
+        let goal = cases.count(ALARM_CHECKS) + count;
+        wait_until(ALARM_CHECKS, || cases.require(ALARM_CHECKS, goal))
+    }
+
     /// All samples so far, the oldest first.
     pub(super) fn samples(&self) -> Vec<Sample> {
         lock(&self.shared.state).samples.clone()

@@ -170,7 +170,8 @@ fn upgrade_and_lead(cluster: &mut Cluster, id: u8) -> Result<()> {
     cluster.stop(id)?;
     cluster.start(id)?;
     cluster.wait_healthy()?;
-    cluster.make_leader(id)
+    cluster.make_leader(id)?;
+    cluster.observe()
 }
 
 /// Upgrades the application. `flag` selects where it keeps its data.
