@@ -84,7 +84,10 @@ fn find_owner(dir: &Path, own_cas: &[Certificate]) -> Result<Option<Owner>, Fail
     }
 
     // The administrator of another cluster must keep its key, and get no access to this cluster.
-    let certificate = &pem_files::read(&file)?[0];
+    let chain = pem_files::read(&file)?;
+    let certificate = chain
+        .first()
+        .expect("a file without a certificate is an error");
     if !own_cas.iter().any(|ca| ca.has_signed(certificate)) {
         print_note(format_args!(
             "{} is not renewed, because another CA has signed it",
