@@ -10,12 +10,12 @@ use std::time::Duration;
 use raft_kv::api::NodeRole;
 use raft_kv::client::{Client, WriteError, raw};
 use raft_kv::{Server, ServerConfig};
+use raft_kv_api::Admin;
 use raft_kv_api::access::encode_hello;
-use raft_kv_api::{AccessMode, Admin};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Dial, Link, Local, ProcessIdentity, Refusal, Role};
 use tempfile::TempDir;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 use xtask_process::{Process, Signal, hermetic_command, usage};
 use xtask_testing::certificates::{Authority, replace};
@@ -60,10 +60,14 @@ impl Nodes {
         let nodes = Self::start(change).await;
         let admin = nodes.client(Some(nodes.ca.user("admin")));
         change_access(&admin, |access| access.auth_enabled = false).await;
+
+        // A node trusts that setting only once it has caught up, which its status does not show.
+        let visitor = nodes.ca.user("visitor");
         for address in nodes.cluster.values() {
             wait_until(async || {
-                let status = raw::status(&admin, address).await;
-                status.is_ok_and(|status| status.access == Some(AccessMode::AuthDisabled))
+                let (certificate, address) = (visitor.clone(), address.clone());
+                let asked = spawn_blocking(move || metrics_status(&certificate, &address));
+                asked.await.unwrap() == 200
             })
             .await;
         }

@@ -263,7 +263,12 @@ fn the_cluster_runs_commands_until_ctrl_c() {
 #[test]
 fn nodes_end_if_the_command_is_killed() {
     let folder = tempfile::tempdir().unwrap();
-    let mut cluster = ClusterCommand::start(&folder, base_port(), &[]);
+    // The kernel ends a paused orphan only if its new parent is in another session, as at a terminal.
+    let demo = ClusterCommand::command(&folder, base_port(), &[]);
+    let mut command = toolchain_command("setsid");
+    command.env("NO_COLOR", "1");
+    command.arg(demo.get_program()).args(demo.get_args());
+    let mut cluster = ClusterCommand::spawn(command);
     cluster.line_that_begins("ready:");
     let nodes = cluster.nodes();
     assert!(nodes.iter().all(|pid| is_alive(*pid)));
