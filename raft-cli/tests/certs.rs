@@ -258,18 +258,18 @@ fn certs_explains_invalid_files_and_names() {
     fails(
         &["show", "certs/ca/ca.key"],
         1,
-        "certs/ca/ca.key has no valid certificate",
+        "certs/ca/ca.key: this is not a certificate",
     );
     fails(
         &["show", "/dev/zero"],
         1,
-        "/dev/zero has no valid certificate",
+        "/dev/zero: the file is too large",
     );
     fs::write(certificates.0.path().join("certs/ca/ca.key"), "x").unwrap();
     fails(
         &["node", "1"],
         1,
-        "certs/ca/ca.key has no valid private key",
+        "certs/ca/ca.key: this is not a private key",
     );
 }
 

@@ -151,7 +151,10 @@ fn failed_command_changes_no_file() {
         operator.fails_without_change(command, message);
     }
     operator.succeeds("echo x > certs/node-3/tls.crt");
-    operator.fails_without_change("raft-cli certs renew", "node-3/tls.crt has no valid");
+    operator.fails_without_change(
+        "raft-cli certs renew",
+        "node-3/tls.crt: this is not a certificate",
+    );
 }
 
 #[test]

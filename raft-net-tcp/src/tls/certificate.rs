@@ -6,8 +6,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Name};
+
+use super::pem_file;
 
 /// The maximum time between a certificate's renewal deadline and its expiry, in seconds.
 const RENEWAL_MARGIN_SECONDS_MAX: u64 = 30 * 86_400;
@@ -34,10 +35,8 @@ impl CertificateInfo {
     /// Reads all certificates in a PEM file. None if there is none, or if one cannot be read.
     #[must_use]
     pub fn from_pem(pem: &[u8]) -> Option<Vec<Self>> {
-        let certificates: Vec<Self> = CertificateDer::pem_slice_iter(pem)
-            .map(|der| Self::from_der(&der.ok()?))
-            .collect::<Option<_>>()?;
-        (!certificates.is_empty()).then_some(certificates)
+        let certificates = pem_file::parse_certificates(pem).ok()?;
+        certificates.iter().map(|der| Self::from_der(der)).collect()
     }
 
     /// Reads a certificate in DER (RFC 5280, section 4.1). None if it is malformed.

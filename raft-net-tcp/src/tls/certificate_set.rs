@@ -1,15 +1,14 @@
 //! Loads `ca.crt`, `tls.crt` and `tls.key`, and builds the rustls client and server configurations.
 
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
-use std::{fs, io};
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self, kx_group};
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -19,6 +18,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use super::certificate::{CertificateInfo, chain_with_issuers};
 use super::chain_length_limit::ChainLengthLimit;
 use super::errors::{TlsError, explain_certificate};
+use super::pem_file;
 use crate::platform;
 use crate::transport::ANY_NODE;
 
@@ -28,9 +28,6 @@ pub(super) const ALPN_PROTOCOL: &str = "raft-kv/1";
 const CA_FILE: &str = "ca.crt";
 pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
-
-/// The maximum size of a certificate or key file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The certificates of this side, and the CAs that it trusts.
 pub(super) struct CertificateSet {
@@ -274,26 +271,13 @@ fn read_chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
         return Err(TlsError::new(&key, reason));
     }
 
-    // Discard the parser's error, because it may quote the private key.
-    let private_key = PrivateKeyDer::from_pem_slice(&read_file(&key)?)
-        .map_err(|_| TlsError::new(&key, "this is not a private key in PEM"))?;
+    let der = pem_file::read_private_key(&key).map_err(|error| TlsError::io(&key, &error))?;
+    let private_key = PrivateKeyDer::try_from(der).map_err(|error| TlsError::new(&key, error))?;
     Ok(Some((chain, private_key)))
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bytes = read_file(path)?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    match certificates {
-        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        _ => Err(TlsError::new(path, "this is not a certificate in PEM")),
-    }
-}
-
-fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let io_error = |error: io::Error| TlsError::io(path, &error);
-    // The size is checked before reading, so that a wrong file does not fill the memory.
-    if fs::metadata(path).map_err(io_error)?.len() > FILE_BYTES_MAX {
-        return Err(TlsError::new(path, "the file is too large"));
-    }
-    fs::read(path).map_err(io_error)
+    let certificates =
+        pem_file::read_certificates(path).map_err(|error| TlsError::io(path, &error))?;
+    Ok(certificates.into_iter().map(CertificateDer::from).collect())
 }

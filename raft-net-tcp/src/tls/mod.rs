@@ -7,6 +7,7 @@ mod certificate;
 mod certificate_set;
 mod chain_length_limit;
 mod errors;
+pub mod pem_file;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

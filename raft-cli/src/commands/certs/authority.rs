@@ -1,9 +1,11 @@
 //! The certificate authority (CA) in the directory `ca`: our own, or one of a company.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
 use raft_kv_command_line::quoting::quote_path;
+use raft_net_tcp::tls::pem_file;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SigningKey,
@@ -193,18 +195,24 @@ fn read_key(file: &Path) -> Result<KeyPair, Failure> {
         return Err(missing_file_failure(file).hint("copy it back from where you keep it"));
     }
 
-    let text = show::read_file(file).map_err(|error| show::read_failure(file, &error))?;
-    // Discard the parser's error, because it may quote the private key.
-    KeyPair::from_pem(&String::from_utf8_lossy(&text)).map_err(|_| {
+    // OpenSSL empties its output before it reads its input, so they must differ.
+    let (key, new) = (quote_path(file), quote_path(&file.with_extension("new")));
+    let hint =
+        format!("convert and decrypt it: openssl pkey -in {key} -out {new} && mv {new} {key}");
+
+    let der = match pem_file::read_private_key(file) {
+        Ok(der) => der,
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            return Err(show::read_failure(file, &error).hint(hint));
+        }
+        Err(error) => return Err(show::read_failure(file, &error)),
+    };
+    KeyPair::try_from(der).map_err(|_| {
         let message = format!(
-            "{} has no valid private key in PEM format: RSA, P-256, P-384 or Ed25519, as PKCS #8 without a password",
+            "{} has no valid private key: it must be RSA, P-256, P-384 or Ed25519, as PKCS #8",
             file.display()
         );
-        // OpenSSL empties its output before it reads its input, so they must differ.
-        let (key, new) = (quote_path(file), quote_path(&file.with_extension("new")));
-        Failure::new(Exit::Other, message).hint(format!(
-            "convert and decrypt it: openssl pkey -in {key} -out {new} && mv {new} {key}"
-        ))
+        Failure::new(Exit::Other, message).hint(hint)
     })
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use pem::{EncodeConfig, LineEnding, Pem};
+use raft_net_tcp::tls::pem_file;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::show;
@@ -36,16 +37,19 @@ impl Certificate {
 /// Reads the certificates in a file, which has at least one. Skips anything else, so that a private
 /// key in a bundle is never passed on.
 pub(super) fn read(file: &Path) -> Result<Vec<Certificate>, Failure> {
-    let text = show::read_file(file).map_err(|error| show::read_failure(file, &error))?;
-    let blocks = pem::parse_many(text).unwrap_or_default();
-    let certificates: Option<Vec<Certificate>> = blocks
-        .into_iter()
-        .filter(|block| block.tag() == TAG)
-        .map(|block| Certificate::new(block.into_contents()))
-        .collect();
+    read_with(file, Certificate::new)
+}
 
-    certificates.filter(|list| !list.is_empty()).ok_or_else(|| {
-        let message = format!("{} has no valid certificate in PEM format", file.display());
+/// Like [`read`], but converts each certificate with `parse`, which gets its DER.
+pub(super) fn read_with<T>(
+    file: &Path,
+    parse: impl FnMut(Vec<u8>) -> Option<T>,
+) -> Result<Vec<T>, Failure> {
+    let all =
+        pem_file::read_certificates(file).map_err(|error| show::read_failure(file, &error))?;
+    let certificates: Option<Vec<T>> = all.into_iter().map(parse).collect();
+    certificates.ok_or_else(|| {
+        let message = format!("{} has a corrupt certificate", file.display());
         Failure::new(Exit::Other, message)
     })
 }

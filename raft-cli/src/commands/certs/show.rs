@@ -1,7 +1,7 @@
 //! Finds certificates, and prints their owners and expiry dates.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,14 +11,13 @@ use rcgen::date_time_ymd;
 use serde_json::{Value, json};
 
 use super::owner::Owner;
+use super::pem_files;
 use crate::arg_parsers::format_time;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Output, format_table, replace_control_characters};
 
 /// The subdirectory of a node's directory that has the certificate of its backup job.
 pub(crate) const BACKUP_DIR: &str = "backup";
-/// The most bytes that are read from a PEM file. A certificate has about 1 KiB.
-const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A certificate, with the path of its file.
 pub(super) type CertificateFile = (PathBuf, CertificateInfo);
@@ -89,19 +88,7 @@ pub(crate) fn certificate_dirs(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Reads the certificates in a file.
 pub(super) fn read_certificates(file: &Path) -> Result<Vec<CertificateInfo>, Failure> {
-    let pem = read_file(file).map_err(|error| read_failure(file, &error))?;
-    CertificateInfo::from_pem(&pem).ok_or_else(|| {
-        let message = format!("{} has no valid certificate in PEM format", file.display());
-        Failure::new(Exit::Other, message)
-    })
-}
-
-pub(super) fn read_file(file: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    File::open(file)?
-        .take(PEM_FILE_BYTES_MAX)
-        .read_to_end(&mut content)?;
-    Ok(content)
+    pem_files::read_with(file, |der| CertificateInfo::from_der(&der))
 }
 
 pub(crate) fn read_failure(path: &Path, error: &io::Error) -> Failure {

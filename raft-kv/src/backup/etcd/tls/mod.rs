@@ -10,6 +10,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use raft_net_tcp::tls::pem_file;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -18,7 +19,6 @@ use tokio_rustls::rustls::client::danger::{
 };
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
-use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -131,7 +131,8 @@ fn load_client_certificate(
 ) -> Result<CertifiedKey, BoxError> {
     let key_path = key_file.display();
     let key =
-        PrivateKeyDer::from_pem_file(key_file).map_err(|error| format!("{key_path}: {error}"))?;
+        pem_file::read_private_key(key_file).map_err(|error| format!("{key_path}: {error}"))?;
+    let key = PrivateKeyDer::try_from(key)?;
     if names_p521(key.secret_der()) {
         return Err(format!(
             "{key_path} is a key on the curve P-521, which is not supported; give a client \
@@ -157,11 +158,9 @@ fn names_p521(key: &[u8]) -> bool {
 }
 
 fn read_pem_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    match all {
-        Ok(all) if all.is_empty() => Err(format!("{} has no certificate in PEM", file.display())),
-        all => all.map_err(|error| format!("{}: {error}", file.display())),
-    }
+    let certificates = pem_file::read_certificates(file)
+        .map_err(|error| format!("{}: {error}", file.display()))?;
+    Ok(certificates.into_iter().map(CertificateDer::from).collect())
 }
 
 /// Verifies the server certificate of an etcd member.
