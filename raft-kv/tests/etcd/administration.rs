@@ -2,11 +2,20 @@
 //! from and to etcd.
 
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use raft_kv::ServerConfig;
 use raft_kv::api::{KeyRange, KeyValue};
 use raft_kv::client::{Client, raw};
+use raft_kv_api::VALUE_BYTES_MAX;
 use serde_json::{Value, json};
+use tokio::net::TcpListener;
 use tokio::task::block_in_place;
 use xtask_process::hermetic_command;
 use xtask_testing::free_ports;
@@ -406,10 +415,82 @@ async fn keys_and_leases_migrate_from_etcd_and_back() {
     back.keep_alive(6).await.unwrap();
 }
 
+/// Copies two keys, of which the second has `value_bytes`, into a backup. Returns its path.
+async fn backup_with_a_large_value(value_bytes: usize) -> (Nodes, String) {
+    let (old, client) = Nodes::start_with_key(1).await;
+    client.put("large", vec![0; value_bytes]).await.unwrap();
+    let file = old.home.path().join("moved").display().to_string();
+    let copied = block_in_place(|| run(&["from-etcd", &old.cluster[&1], "--out", &file]));
+    assert!(copied.status.success(), "{copied:?}");
+    (old, file)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn to_etcd_writes_nothing_if_the_backup_exceeds_the_quota() {
+    let (_old, file) = backup_with_a_large_value(1_200_000).await;
+    let mut new = Nodes::new(1);
+    let limited = |mut config: ServerConfig| {
+        config.state_max = 100_000;
+        config
+    };
+    new.start_all(limited).await;
+    let client = new.client();
+    client.confirm_quorum().await.unwrap();
+
+    let arguments = [
+        "to-etcd",
+        &file,
+        &new.cluster[&1],
+        "--allow-lower-revisions",
+    ];
+    block_in_place(|| assert_fails(&arguments, 2, &["--quota-backend-bytes"]));
+    assert_eq!(all_keys(&client).await, []);
+}
+
+/// The member is a fake, because etcd counts the key towards its limit, and a node does not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn to_etcd_writes_nothing_if_a_request_is_too_large() {
+    let (_old, file) = backup_with_a_large_value(VALUE_BYTES_MAX).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let accepted = Arc::new(Mutex::new(Vec::new()));
+
+    let paths = accepted.clone();
+    let respond = service_fn(move |request: Request<Incoming>| {
+        let paths = paths.clone();
+        async move {
+            let path = request.uri().path().to_owned();
+            let body = request.collect().await.unwrap().to_bytes();
+            let response = if body.len() > VALUE_BYTES_MAX {
+                Response::builder().header("grpc-message", "etcdserver: request is too large")
+            } else {
+                paths.lock().unwrap().push(path);
+                Response::builder().header("grpc-status", "0")
+            };
+            response.body(String::new())
+        }
+    });
+    tokio::spawn(async move {
+        let stream = TokioIo::new(listener.accept().await.unwrap().0);
+        let server = http2::Builder::new(TokioExecutor::new());
+        server.serve_connection(stream, respond).await
+    });
+
+    let arguments = ["to-etcd", &file, &address, "--allow-lower-revisions"];
+    block_in_place(|| assert_fails(&arguments, 2, &["\"large\"", "--max-request-bytes"]));
+    let accepted = accepted.lock().unwrap();
+    let is_read = |path: &String| path.ends_with("/Range") || path.ends_with("/Status");
+    assert!(accepted.iter().all(is_read), "{accepted:?}");
+}
+
 /// Runs as in a container without `/tmp`, with the environment variables of an `etcdctl` user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn from_etcd_can_be_piped_into_to_etcd() {
     let (old, client) = Nodes::start_with_key(1).await;
+    // Large values take the way through a temporary file.
+    for (key, byte) in [("large/a", 1), ("large/b", 2)] {
+        client.put(key, vec![byte; 5000]).await.unwrap();
+    }
     let (new, etcd) = single_node().await;
     let binary_command = |arguments: &[&str], address: &str| {
         let mut binary_command = command();
@@ -434,7 +515,11 @@ async fn from_etcd_can_be_piped_into_to_etcd() {
             assert!(output.status.success(), "{output:?}");
         }
     });
-    assert_eq!(all_keys(&new.client()).await, all_keys(&client).await);
+    let content = |kvs: Vec<KeyValue>| Vec::from_iter(kvs.into_iter().map(|kv| (kv.key, kv.value)));
+    assert_eq!(
+        content(all_keys(&new.client()).await),
+        content(all_keys(&client).await)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,32 +1,26 @@
 //! Copies a running etcd into a backup.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use prost::Message;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId, Snapshot};
 use raft_kv_api::{KeyRange, KeyValue, RequestError, Revision};
 use raft_kv_etcd::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    RangeRequest, RangeResponse,
 };
-use raft_kv_state::StoreImport;
 use raft_kv_state::backup::{BackupState, BackupWriteError, BackupWriter};
+use raft_kv_state::large_value::LARGE_VALUE_BYTES;
+use raft_kv_state::{Store, StoreImport};
 use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
 
 use super::connection::Connection;
+use super::key_pages::read_keys;
 use super::users::{CopiedUsers, read_users};
-use super::{EtcdOptions, MoveError, Moved, all_keys_request, read_revision_and_key_count};
+use super::value_file::ScratchValues;
+use super::{EtcdOptions, MoveError, Moved, read_revision_and_key_count};
 
-/// The minimum number of keys in one range request. etcd counts all remaining keys for each page,
-/// so small pages are slow.
-const PAGE_KEYS_MIN: usize = 100;
-const PAGE_KEYS_MAX: usize = 10_000;
-/// The target size of a page, in bytes. The key limit grows while pages are smaller.
-const PAGE_TARGET_BYTES: usize = 16 << 20;
 /// The most leases that are read at the same time.
 const CONCURRENT_LEASE_READS_MAX: usize = 64;
 
@@ -43,8 +37,8 @@ pub struct FromEtcdOptions {
 }
 
 /// Writes a backup with the keys, leases, users and roles of etcd. Keys keep their revisions and
-/// versions, and leases their ids. Passwords and the history are not copied. All data must fit into
-/// memory.
+/// versions, and leases their ids. Passwords and the history are not copied. As on a node, the keys
+/// and the small values must fit into memory. Large values wait in a temporary file beside `out`.
 ///
 /// # Errors
 /// See [`MoveError`]. No file is left, and etcd is never changed.
@@ -55,6 +49,14 @@ pub async fn from_etcd(
 ) -> Result<(Moved, CopiedUsers), MoveError> {
     // Create the file first, so that a wrong path fails before the slow copy.
     let writer = BackupWriter::create(out, options.force)?;
+    let io_error = |what, source| BackupWriteError::Io {
+        file: out.to_path_buf(),
+        what,
+        source,
+    };
+    let scratch_error = |source| io_error("keep its values in a temporary file", source);
+    let values = ScratchValues::new(writer.create_scratch_file().map_err(scratch_error)?);
+
     let etcd = &mut Connection::open(connection).await?;
     let (revision, etcd_key_count) = read_revision_and_key_count(etcd).await?;
     let mut import = StoreImport::new(revision)
@@ -71,28 +73,26 @@ pub async fn from_etcd(
     // Leases come first, because the import leaves out a key whose lease it does not know.
     copy_leases(etcd, &mut import).await?;
 
-    let mut unleased = BTreeSet::new();
     let import_key = |kv: KeyValue| {
-        if kv.lease == 0 {
-            unleased.insert(kv.key.to_vec());
+        let is_added = import.add_key(&kv).map_err(|reason| {
+            let key = KeyRange::Key(kv.key.clone());
+            exceeds_limit_error(format!("the key \"{key}\""), &reason)
+        })?;
+        if is_added && kv.value.len() >= LARGE_VALUE_BYTES {
+            import.evict_value(&kv.key, values.append(&kv.value).map_err(scratch_error)?);
         }
-        let added = import.add_key(&kv).map(drop);
-        added.map_err(|reason| {
-            exceeds_limit_error(format!("the key \"{}\"", KeyRange::Key(kv.key)), &reason)
-        })
+        Ok(())
     };
     read_keys(etcd, revision, false, import_key).await?;
-    if !options.allow_writes {
-        check_no_writes_since(etcd, revision, unleased).await?;
-    }
 
     let store = import.finish();
-    let written = writer.write_state(&backup_head(revision), store.snapshot());
-    let writer = written.map_err(|source| BackupWriteError::Io {
-        file: out.to_path_buf(),
-        what: "write it",
-        source,
-    })?;
+    if !options.allow_writes {
+        check_no_writes_since(etcd, &store).await?;
+    }
+
+    let writer = writer
+        .write_state(&backup_head(revision), store.snapshot())
+        .map_err(|source| io_error("write it", source))?;
     let moved = Moved {
         keys: store.key_count() as u64,
         leases: store.lease_count() as u64,
@@ -102,7 +102,7 @@ pub async fn from_etcd(
     };
 
     // Free the store first, because verifying the file needs as much memory again.
-    drop(store);
+    drop((store, values));
     writer.finish::<BackupState>()?;
     Ok((moved, users))
 }
@@ -142,78 +142,33 @@ fn add_lease(import: &mut StoreImport, lease: &LeaseTimeToLiveResponse) -> Resul
     added.map_err(|reason| exceeds_limit_error(format!("the lease {:x}", lease.id), &reason))
 }
 
-/// Reads all keys of etcd at `revision` in pages, and passes them to `visit` in key order.
-async fn read_keys(
-    etcd: &mut Connection,
-    revision: Revision,
-    keys_only: bool,
-    mut visit: impl FnMut(KeyValue) -> Result<(), MoveError>,
-) -> Result<(), MoveError> {
-    let mut from = all_keys_request().key;
-    let mut limit = PAGE_KEYS_MIN;
-    loop {
-        let request = RangeRequest {
-            key: from,
-            limit: limit as i64,
-            // All pages are read at one revision, so the copy is consistent even if etcd changes.
-            revision: revision.cast_signed(),
-            keys_only,
-            ..all_keys_request()
-        };
-        let page: RangeResponse = etcd.call("KV/Range", &request).await?;
-
-        for kv in &page.kvs {
-            visit(KeyValue {
-                key: kv.key.clone(),
-                value: kv.value.clone(),
-                create_revision: kv.create_revision.cast_unsigned(),
-                mod_revision: kv.mod_revision.cast_unsigned(),
-                version: kv.version.cast_unsigned(),
-                lease: kv.lease.cast_unsigned(),
-            })?;
-        }
-
-        let Some(last) = page.kvs.last().filter(|_| page.more) else {
-            return Ok(());
-        };
-        // Continue at the next possible key, which is the last key followed by a zero byte.
-        from = [&last.key[..], &[0]].concat().into();
-        limit = if page.encoded_len() < PAGE_TARGET_BYTES {
-            limit * 2
-        } else {
-            limit / 4
-        };
-        limit = limit.clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
-    }
-}
-
-/// Checks that no key was put after `revision`, and that none of the `unleased` keys was deleted.
+/// Checks that no key was put since `copy` was read, and that no key without a lease was deleted.
 /// Keys with a lease may disappear, because leases keep expiring.
-async fn check_no_writes_since(
-    etcd: &mut Connection,
-    revision: Revision,
-    mut unleased: BTreeSet<Vec<u8>>,
-) -> Result<(), MoveError> {
+async fn check_no_writes_since(etcd: &mut Connection, copy: &Store) -> Result<(), MoveError> {
     let (newest_revision, _) = read_revision_and_key_count(etcd).await?;
-    if newest_revision == revision {
+    if newest_revision == copy.revision() {
         return Ok(());
     }
 
-    let written_error = |key| MoveError::Written {
-        key: KeyRange::Key(key).to_string(),
+    let written_error = |key: &[u8]| MoveError::Written {
+        key: KeyRange::Key(Bytes::copy_from_slice(key)).to_string(),
     };
+    // Both lists are in key order, so the first key that etcd lacks stays at the front.
+    let mut unleased = copy
+        .items()
+        .filter(|item| item.metadata().lease == 0)
+        .peekable();
     let check = |kv: KeyValue| {
-        unleased.remove(&kv.key[..]);
-        if kv.mod_revision > revision {
-            Err(written_error(kv.key))
-        } else {
-            Ok(())
+        if kv.mod_revision > copy.revision() {
+            return Err(written_error(&kv.key));
         }
+        unleased.next_if(|item| item.key() == kv.key);
+        Ok(())
     };
     read_keys(etcd, newest_revision, true, check).await?;
 
-    match unleased.pop_first() {
-        Some(deleted) => Err(written_error(deleted.into())),
+    match unleased.next() {
+        Some(deleted) => Err(written_error(deleted.key())),
         None => Ok(()),
     }
 }

@@ -4,10 +4,12 @@
 mod connection;
 mod endpoint;
 mod from_etcd;
+mod key_pages;
 #[cfg(feature = "tls")]
 mod tls;
 mod to_etcd;
 mod users;
+mod value_file;
 
 use bytes::Bytes;
 use raft_kv_etcd::proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -90,6 +92,14 @@ pub enum MoveError {
         found: u64,
         /// The revision of the backup.
         needed: u64,
+    },
+    /// The backup exceeds a limit of the target etcd cluster.
+    #[error("nothing was copied, because etcd cannot take {what}; start etcd with a higher {flag}")]
+    TooLarge {
+        /// A description of the data that does not fit.
+        what: String,
+        /// The flag of etcd that sets the limit.
+        flag: &'static str,
     },
     /// The backup cannot be read.
     #[error(transparent)]

@@ -13,6 +13,7 @@ use raft_kv::backup::etcd::{
     CopiedUsers, EtcdLogin, EtcdOptions, FromEtcdOptions, MoveError, Moved, from_etcd, to_etcd,
 };
 use raft_kv_api::{bytes_text, counted};
+use raft_kv_command_line::address::split_list;
 use raft_kv_command_line::advice;
 use raft_kv_command_line::duration;
 use raft_kv_command_line::quoting::quote_path;
@@ -131,7 +132,7 @@ impl EtcdFlags {
 
         let given_urls = self.urls.or(self.endpoints);
         let urls = given_urls.as_deref().unwrap_or("127.0.0.1:2379");
-        let mut options = EtcdOptions::new(urls.split(',').map(str::to_owned).collect());
+        let mut options = EtcdOptions::new(split_list(urls).map(str::to_owned).collect());
 
         // Never shorten the default timeouts: values that suit etcdctl are too short for a
         // migration.
@@ -230,9 +231,10 @@ fn run_migration<T>(migration: impl Future<Output = Result<T, MoveError>>) -> Re
         .map_err(|error| Failure::new(EXIT_OTHER, error.to_string()))?;
     runtime.block_on(migration).map_err(|error| {
         let status = match &error {
-            MoveError::Usage(_) | MoveError::NotEmpty { .. } | MoveError::LowerRevision { .. } => {
-                EXIT_USAGE
-            }
+            MoveError::Usage(_)
+            | MoveError::NotEmpty { .. }
+            | MoveError::LowerRevision { .. }
+            | MoveError::TooLarge { .. } => EXIT_USAGE,
             MoveError::Backup(error) if error.is_wrong_input() => EXIT_USAGE,
             MoveError::Writer(error) if error.is_unsuitable_path() => EXIT_USAGE,
             MoveError::Backup(BackupError::Io { .. }) => EXIT_OTHER,

@@ -13,6 +13,7 @@ use raft_node_machine::{SessionSettings, Sessions};
 
 use crate::history::History;
 use crate::item::{Item, Metadata};
+use crate::large_value::ValueAddress;
 use crate::leases::Lease;
 use crate::snapshot::INDEX_AND_REVISION_END;
 use crate::{FIRST_REVISION, Settings, Store};
@@ -143,6 +144,14 @@ impl StoreImport {
         }
         store.leases.move_key(&kv.key, 0, kv.lease);
         Ok(true)
+    }
+
+    /// Removes the large value of an added key from memory. `address` must have a copy of it.
+    pub fn evict_value(&mut self, key: &[u8], address: ValueAddress) {
+        if let Some(item) = self.store.item(key) {
+            item.set_value_address(address);
+            item.evict_value();
+        }
     }
 
     /// Completes the import, and returns the store wrapped in an empty session table.

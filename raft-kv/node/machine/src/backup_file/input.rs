@@ -1,7 +1,7 @@
 //! Opens the file of a backup, which may be a pipe or standard input.
 
 use std::fs::File;
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use raft_log::{SnapshotReadError, SnapshotReader};
@@ -39,6 +39,12 @@ const ARCHIVE_AND_CIPHER_FORMATS: [(usize, &[u8], &str, &str); 19] = [
 /// The offset and the magic bytes of a bbolt database, in which etcd keeps its data.
 const BBOLT_MAGIC: (usize, &[u8]) = (16, b"\xed\xda\x0c\xed");
 
+/// The offset and the bytes of a backup's magic, without its first byte, which may be corrupt.
+const BACKUP_MAGIC: (usize, &[u8]) = (1, b"LOG-SNP");
+
+/// How much of a pipe is read before its format is checked. All known magic bytes are within it.
+const PIPE_START_BYTES: u64 = 4 << 10;
+
 /// An open backup with random access. A backup from a pipe is held in a temporary file.
 #[derive(Debug)]
 pub struct BackupInput<'a> {
@@ -61,7 +67,7 @@ impl<'a> BackupInput<'a> {
         } else {
             File::open(path)
         };
-        let mut file = file.map_err(to_backup_error)?;
+        let file = file.map_err(to_backup_error)?;
 
         if system::is_on_disk(&file).map_err(to_backup_error)? {
             return Ok(Self { path, file });
@@ -75,10 +81,24 @@ impl<'a> BackupInput<'a> {
             what: format!("cannot copy it to {}: {error}", temp_file::NAME_IN_ERRORS),
         };
         let mut copy = temp_file::create().map_err(copy_error)?;
-        if io::copy(&mut file, &mut copy).map_err(copy_error)? == 0 {
+        let mut start = file.take(PIPE_START_BYTES);
+        if io::copy(&mut start, &mut copy).map_err(copy_error)? == 0 {
             return Err(BackupError::NoInput { file: path.into() });
         }
-        Ok(Self { path, file: copy })
+
+        // Leave the rest of another format unread. Its start is enough for `reader` to reject it.
+        let mut input = Self { path, file: copy };
+        if input.has_magic(BACKUP_MAGIC) {
+            // On Windows, reading the magic has moved the file's position.
+            input.file.seek(SeekFrom::End(0)).map_err(copy_error)?;
+            io::copy(&mut start.into_inner(), &mut input.file).map_err(copy_error)?;
+        }
+        Ok(input)
+    }
+
+    fn has_magic(&self, (offset, magic): (usize, &[u8])) -> bool {
+        let mut actual = vec![0; magic.len()];
+        system::read_exact_at(&self.file, &mut actual, offset as u64).is_ok() && actual == magic
     }
 
     /// Wraps a regular file that is already open.
@@ -130,19 +150,15 @@ impl<'a> BackupInput<'a> {
     /// from a corrupt backup.
     fn diagnose_read_error(&self, error: SnapshotReadError) -> BackupError {
         let file = self.path.to_path_buf();
-        let has_magic = |offset: usize, magic: &[u8]| {
-            let mut actual = vec![0; magic.len()];
-            system::read_exact_at(&self.file, &mut actual, offset as u64).is_ok() && actual == magic
-        };
-        if has_magic(BBOLT_MAGIC.0, BBOLT_MAGIC.1) {
+        if self.has_magic(BBOLT_MAGIC) {
             return BackupError::EtcdSnapshot { file };
         }
 
         let mut wrappers = ARCHIVE_AND_CIPHER_FORMATS.into_iter();
-        match wrappers.find(|(offset, magic, ..)| has_magic(*offset, magic)) {
+        match wrappers.find(|(offset, magic, ..)| self.has_magic((*offset, magic))) {
             // Report a compressed, encrypted or archived file only if the rest of the backup magic
             // is absent. Otherwise it is a backup with a corrupt first byte.
-            Some((_, _, description, command)) if !has_magic(1, b"LOG-SNP") => {
+            Some((_, _, description, command)) if !self.has_magic(BACKUP_MAGIC) => {
                 BackupError::Wrapped {
                     file,
                     what: description,

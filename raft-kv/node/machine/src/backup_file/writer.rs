@@ -180,6 +180,18 @@ impl BackupWriter {
         })
     }
 
+    /// Creates a private file without a name, on the disk that holds the backup until it is
+    /// complete.
+    ///
+    /// # Errors
+    /// An error of the file system.
+    pub fn create_scratch_file(&self) -> io::Result<File> {
+        match &self.target {
+            BackupTarget::File { temp_path, .. } => temp_file::create_in(directory_of(temp_path)),
+            BackupTarget::Stream(_) => temp_file::create(),
+        }
+    }
+
     /// Writes a complete backup of a state that this process holds. Call [`finish`](Self::finish)
     /// afterwards.
     ///
