@@ -54,7 +54,8 @@ fn invalid_flags_cause_exit_status_2() {
         ("GOOD --snapshot-every 0", "at least 1"),
         ("GOOD --watch-progress-notify-interval 11s", "at most 10s"),
         ("GOOD --snapshot-bytes 0", "at least 1"),
-        ("GOOD --snapshot-bytes 7MB", "64MiB"),
+        ("GOOD --snapshot-bytes 1,5GB", "64MiB"),
+        ("GOOD --dial-override 2=https://a:1", "needs --tls-dir"),
         ("GOOD --history-max 2", "at least 4MiB"),
         ("GOOD --segment-bytes 1000", "multiple of 512"),
         ("GOOD --advertise 127.0.0.1:1", "use the same address"),
@@ -150,6 +151,42 @@ fn an_error_in_the_config_file_names_the_file_and_the_option() {
         let flags = ["check-config", "--config", path, "--heartbeat", "50ms"];
         assert_fails(&flags, 2, &[path, expected_text]);
     }
+}
+
+#[test]
+fn the_config_file_may_have_a_byte_order_mark_arrays_urls_and_common_sizes() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let flags = ["check-config", "--config", file.path().to_str().unwrap()];
+    let text = "\u{feff}id = 1\r\ndata_dir = 'data'\r\nhttp_hosts = 'kv,'\r\n\
+        cluster = ['1=http://127.0.0.1:7999/', '2=127.0.0.1:7998',]\r\n\
+        state_max = '8Gi'\r\nvalue_memory = '1.5GiB'\r\nhistory_max = '10GB'";
+    fs::write(&file, text).unwrap();
+    let output = run(&flags);
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        printed.contains("listen = \"127.0.0.1:7999\""),
+        "{output:?}"
+    );
+
+    // The size of a segment must be a multiple of 512, which 10,000,000 is not.
+    for (size, is_valid) in [("16Mi", true), ("1.5MiB", true), ("10MB", false)] {
+        let output = run(&[&flags[..], &["--segment-bytes", size]].concat());
+        assert_eq!(output.status.success(), is_valid, "{size}: {output:?}");
+    }
+
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(&file, utf16).unwrap();
+    assert_fails(&flags, 2, &["it is UTF-16"]);
+    assert_fails(
+        &["serve", "--config", "/dev/zero"],
+        2,
+        &["larger than 1.0 MiB"],
+    );
+
+    fs::write(&file, "PASSWORD=hunter2").unwrap();
+    let error = String::from_utf8(run(&flags).stderr).unwrap();
+    assert!(error.contains("line 1, column 10"), "{error}");
+    assert!(!error.contains("hunter2"), "{error}");
 }
 
 /// The node would stop if connections left it no file descriptor for its log.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io, thread};
 
+use raft_kv_command_line::text_file;
 use raft_log::{Files, OsFiles};
 use raft_node_disk::{members_file, restored_state};
 use tracing::warn;
@@ -29,7 +30,7 @@ pub(crate) fn apply(flags: &mut ServeFlags) -> Result<(), Failure> {
         let message = format!("--bootstrap-file: cannot read {}: {reason}", file.display());
         Failure::new(status, message)
     };
-    match fs::read_to_string(file) {
+    match text_file::read(file) {
         Ok(list) => {
             let members = list.parse().map_err(|error| failure(EXIT_USAGE, error))?;
             flags.cluster = Some(members);

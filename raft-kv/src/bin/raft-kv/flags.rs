@@ -10,6 +10,7 @@ use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Parser, Subcommand, ValueEnum};
 use raft_kv::ServerConfig;
 use raft_kv::backup::ClusterId;
+use raft_kv_command_line::address::{host_and_port, split_list};
 use raft_kv_command_line::completions_and_man::Shell;
 use raft_kv_command_line::duration;
 use raft_node_disk::parse_cluster_id;
@@ -89,8 +90,8 @@ pub(crate) enum CliCommand {
     /// Keys get new revisions, in the order in which they were created. Leases keep their ids. The
     /// connection options and environment variables match etcdctl.
     ///
-    /// Exit status: 0 done; 2 wrong usage, or etcd has keys or a lower revision; 3 the backup is
-    /// corrupt; 1 other error; 128+N stopped by signal N.
+    /// Exit status: 0 done; 2 wrong usage, or etcd has keys, a lower revision or too low a limit;
+    /// 3 the backup is corrupt; 1 other error; 128+N stopped by signal N.
     #[cfg(feature = "etcd")]
     ToEtcd(crate::etcd_migration::ToEtcdFlags),
     /// Print a completion script for your shell
@@ -426,12 +427,14 @@ impl FromStr for Addresses {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut addresses = BTreeMap::new();
-        let parts = text.split(',').map(str::trim);
-        for part in parts.filter(|part| !part.is_empty()) {
+        for part in split_list(text) {
             let parse_error = || format!("{part:?} is not ID=HOST:PORT");
             let (id, address) = part.split_once('=').ok_or_else(parse_error)?;
             let id: u64 = id.trim().parse().map_err(|_| parse_error())?;
-            if addresses.insert(id, address.trim().to_owned()).is_some() {
+            if addresses
+                .insert(id, host_and_port(address).to_owned())
+                .is_some()
+            {
                 return Err(format!("node {id} is listed twice"));
             }
         }
@@ -443,17 +446,11 @@ impl FromStr for Addresses {
     }
 }
 
-/// Splits a text such as `64MiB` into its number and its unit.
-fn split_number_and_unit(text: &str) -> Option<(u64, &str)> {
-    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-    Some((text.strip_suffix(unit)?.parse().ok()?, unit.trim()))
-}
-
-/// A number of bytes: `4096`, `512KiB`, `64MiB` or `1GiB`.
+/// A number of bytes, such as `4096`, `1.5GiB`, `8Gi` or `10GB`. Units without an `i` are decimal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ByteSize(pub(crate) u64);
 
-/// The suffixes of sizes with their factors in bytes, the largest first.
+/// The suffixes for printing sizes, with their factors in bytes, the largest first.
 const SIZE_UNITS: [(&str, u64); 4] = [
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -465,11 +462,12 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parse_error = || format!("{text:?} is not a size; use 4096, 512KiB, 64MiB or 1GiB");
-        let (number, unit) = split_number_and_unit(text).ok_or_else(parse_error)?;
-        let known_unit = SIZE_UNITS.iter().find(|(name, _)| *name == unit);
-        let bytes = known_unit.and_then(|(_, unit_bytes)| number.checked_mul(*unit_bytes));
-        bytes.map(Self).ok_or_else(parse_error)
+        match text.trim().parse::<bytesize::ByteSize>() {
+            Ok(size) => Ok(Self(size.as_u64())),
+            Err(_) => Err(format!(
+                "{text:?} is not a size; use 4096, 64MiB, 1.5GiB or 10GB"
+            )),
+        }
     }
 }
 

@@ -52,7 +52,8 @@ pub(crate) fn for_node_exit(exit: &Exit) -> u8 {
 
 /// The exit status if a file that an option names cannot be opened or read.
 pub(crate) fn for_file_in_settings(error: &io::Error) -> u8 {
-    if is_temporary(error) {
+    // An error that does not come from the system is about the file's content, such as its size.
+    if error.raw_os_error().is_some() && is_temporary(error) {
         EXIT_OTHER
     } else {
         EXIT_USAGE

@@ -8,11 +8,17 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use raft_kv::{NodeConfig, ServerConfig};
-use raft_kv_command_line::{advice, environment};
+use raft_kv_command_line::address::{asks_for_tls, host_and_port, split_list};
+use raft_kv_command_line::{advice, environment, text_file};
 use toml::{Table, Value};
 
 use crate::flags::{LogFormat, ServeFlags, replace_fields_with_flags};
 use crate::{EXIT_USAGE, Failure, bootstrap_file, serve_exit_status, usage_failure};
+
+/// The options whose value is a list, which the file may write as an array.
+const LIST_OPTIONS: [&str; 3] = ["cluster", "dial_override", "http_hosts"];
+/// The options with addresses of nodes, which may be URLs.
+const ADDRESS_OPTIONS: [&str; 4] = ["advertise", "cluster", "dial_override", "listen"];
 
 /// The valid settings for `serve`.
 pub(crate) struct Settings {
@@ -52,6 +58,9 @@ impl Settings {
 
         let mut flags =
             ServeFlags::from_arg_matches(&matches).map_err(|error| usage_failure(&error))?;
+        if flags.tls_dir.is_none() {
+            check_no_address_asks_for_tls(&matches)?;
+        }
         bootstrap_file::apply(&mut flags)?;
         let mut settings = Self {
             log_format: flags.log_format,
@@ -85,17 +94,31 @@ fn invalid_settings_failure(message: &str, matches: &ArgMatches) -> Failure {
     )
 }
 
+fn check_no_address_asks_for_tls(matches: &ArgMatches) -> Result<(), Failure> {
+    for name in ADDRESS_OPTIONS {
+        let mut values = matches.get_raw(name).into_iter().flatten();
+        if values.any(|value| asks_for_tls(&value.to_string_lossy())) {
+            let message = format!("`{name}` has a URL with https, which needs `tls_dir`");
+            return Err(invalid_settings_failure(&message, matches));
+        }
+    }
+    Ok(())
+}
+
 fn read_config_file(path: &Path, matches: &ArgMatches) -> Result<Table, Failure> {
     let path_text = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let text = text_file::read(path).map_err(|error| {
         let message = format!("`config`: cannot read {path_text}: {error}");
         Failure {
             exit_status: serve_exit_status::for_file_in_settings(&error),
             ..invalid_settings_failure(&message, matches)
         }
     })?;
-    text.parse().map_err(|error| {
-        let message = format!("`config`: {path_text} is invalid: {error}");
+    text.parse().map_err(|error: toml::de::Error| {
+        // Do not print the whole error, because it quotes a line, and a wrong file may be a secret.
+        let position = text_file::describe_position(&text, error.span());
+        let reason = error.message();
+        let message = format!("`config`: {path_text} is invalid at {position}: {reason}");
         invalid_settings_failure(&message, matches)
     })
 }
@@ -114,12 +137,14 @@ fn with_file_as_defaults(mut serve: Command, file: &Table) -> Result<Command, cl
 
     for (name, value) in file {
         let value = match value {
-            Value::String(text) => text.clone(),
+            Value::Array(items) if LIST_OPTIONS.contains(&name.as_str()) => {
+                items.iter().map(unquoted).collect::<Vec<_>>().join(",")
+            }
             Value::Array(_) | Value::Table(_) => {
                 let message = format!("'{name}' needs a single value");
                 return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
             }
-            value => value.to_string(),
+            value => unquoted(value),
         };
 
         let arguments = ["serve".into(), format!("--{name}={value}").into()];
@@ -127,6 +152,12 @@ fn with_file_as_defaults(mut serve: Command, file: &Table) -> Result<Command, cl
         serve = serve.mut_arg(name, |option| option.default_value(value));
     }
     Ok(serve)
+}
+
+fn unquoted(value: &Value) -> String {
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Converts a parse error for a line of the configuration file to a [`Failure`] that names the
@@ -151,7 +182,7 @@ fn server_config(flags: ServeFlags) -> Result<ServerConfig, Failure> {
     }
 
     let cluster = flags.cluster.unwrap_or_default().0;
-    let hosts = flags.http_hosts.iter().flat_map(|hosts| hosts.split(','));
+    let hosts = flags.http_hosts.iter().flat_map(|hosts| split_list(hosts));
     let mut node = NodeConfig::new(id, data_dir, cluster);
     // Choose the hints for systemd if it started this process, because it probably starts the other
     // nodes too.
@@ -162,11 +193,13 @@ fn server_config(flags: ServeFlags) -> Result<ServerConfig, Failure> {
     };
     // Without --listen, the node listens on its own address in --cluster.
     if let Some(listen) = flags.listen {
-        node.listen = listen;
+        node.listen = host_and_port(&listen).into();
     }
     node.join = flags.join;
-    node.advertise = flags.advertise;
-    node.http_hosts = hosts.map(|host| host.trim().to_owned()).collect();
+    node.advertise = flags
+        .advertise
+        .map(|address| host_and_port(&address).into());
+    node.http_hosts = hosts.map(str::to_owned).collect();
     node.dial_override = flags.dial_override.unwrap_or_default().0;
 
     node.election_timeout = flags.election_timeout.0;
