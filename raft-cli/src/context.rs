@@ -1,21 +1,22 @@
 //! The state that every command uses: the global options, the client, the deadline, the output, and
 //! the handling of SIGINT (Ctrl-C) and SIGTERM.
 
-use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
-use std::io::{self, IsTerminal, Read};
+use std::ffi::OsString;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::access::Token;
 use raft_kv_client::api::KeyRange;
 use raft_kv_client::raw;
 use raft_kv_client::{Client, ConnectError, Options};
+use raft_kv_command_line::address::{asks_for_tls, host_and_port};
 use raft_kv_command_line::quoting::quote;
+use raft_kv_command_line::text_file;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -23,7 +24,7 @@ use crate::arg_parsers::{parse_nonzero_duration, prefix_option};
 use crate::cluster_options::ClusterOptions;
 use crate::endpoints;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{Format, Output, print_note};
+use crate::output::{Format, Output};
 use crate::shell::LineEditor;
 use crate::system::{self, StopSignals};
 
@@ -39,8 +40,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1250);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a finished command may take to close its session.
 pub(crate) const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Limit on the size of a value that is read from a file or a pipe. No server accepts larger ones.
-const INPUT_VALUE_BYTES_MAX: u64 = 64 << 20;
 
 /// Options that all commands share.
 #[derive(Args, Debug, Clone)]
@@ -52,8 +51,7 @@ pub(crate) struct GlobalOptions {
         global = true,
         env = "RAFT_ENDPOINTS",
         value_name = "A,B,C",
-        value_delimiter = ',',
-        value_parser = parse_trimmed
+        value_delimiter = ','
     )]
     pub(crate) endpoints: Vec<String>,
 
@@ -123,19 +121,17 @@ impl GlobalOptions {
         Ok(())
     }
 
-    /// Converts the endpoints from URLs, as `etcdctl` takes them, to `HOST:PORT` addresses.
-    pub(crate) fn remove_url_schemes(&mut self) -> Outcome {
+    /// Converts the endpoints from URLs, as `etcdctl` takes them, to `HOST:PORT` addresses. Drops
+    /// the empty item after a final comma.
+    pub(crate) fn normalize_endpoints(&mut self) -> Outcome {
         for endpoint in &mut self.endpoints {
-            let address = match endpoint.split_once("://") {
-                Some(("https", _)) if self.tls_dir.is_none() => {
-                    let failure = Failure::usage(format!("{endpoint} needs TLS"));
-                    return Err(failure.hint("add --tls-dir with ca.crt, tls.crt and tls.key"));
-                }
-                Some(("http" | "https", address)) => address.trim_end_matches('/'),
-                _ => continue,
-            };
-            *endpoint = address.to_owned();
+            if asks_for_tls(endpoint) && self.tls_dir.is_none() {
+                let failure = Failure::usage(format!("{} needs TLS", endpoint.trim()));
+                return Err(failure.hint("add --tls-dir with ca.crt, tls.crt and tls.key"));
+            }
+            *endpoint = host_and_port(endpoint).to_owned();
         }
+        self.endpoints.retain(|endpoint| !endpoint.is_empty());
         Ok(())
     }
 
@@ -158,12 +154,6 @@ impl GlobalOptions {
         }
         options
     }
-}
-
-/// Parses one item of a comma-separated list, without the spaces around the item.
-#[expect(clippy::unnecessary_wraps, reason = "clap requires a result")]
-fn parse_trimmed(text: &str) -> Result<String, std::convert::Infallible> {
-    Ok(text.trim().to_owned())
 }
 
 /// The state that a command runs with. All commands of an interactive shell share one context.
@@ -245,7 +235,7 @@ fn read_token(path: &Path) -> Result<Token, Failure> {
         return Err(Failure::usage(message).hint("run `chmod 600` on it"));
     }
 
-    let text = fs::read_to_string(path).map_err(read_failure)?;
+    let text = text_file::read(path).map_err(read_failure)?;
     Token::parse(&text).ok_or_else(|| {
         let message = format!("{} does not contain a token", path.display());
         Failure::usage(message).hint("create one: (umask 077 && raft-cli user token NAME > FILE)")
@@ -360,48 +350,6 @@ impl Context {
             .await;
     }
 
-    /// Reads a value: from a file for `@FILE`, from standard input for `-`, otherwise the argument
-    /// itself.
-    pub(crate) fn read_value(&mut self, argument: OsString) -> Result<Bytes, Failure> {
-        match argument.as_encoded_bytes() {
-            b"-" => self.read_stdin("use @FILE instead"),
-            [b'@', path @ ..] => self.read_file(&system::os_string(path.to_vec())),
-            _ => Ok(argument.into_encoded_bytes().into()),
-        }
-    }
-
-    /// Reads the value to store like [`read_value`](Self::read_value). With `is_literal`, the
-    /// argument itself is always the value.
-    pub(crate) fn read_value_to_store(
-        &mut self,
-        argument: OsString,
-        is_literal: bool,
-    ) -> Result<Bytes, Failure> {
-        if is_literal {
-            return Ok(argument.into_encoded_bytes().into());
-        }
-
-        let hint = format!("to store the text {}, add --literal", quote(&argument));
-        self.read_value(argument)
-            .map_err(|failure| match failure.exit {
-                Exit::Usage => failure.hint(hint),
-                _ => failure,
-            })
-    }
-
-    /// Reads a file, or standard input for `-`.
-    pub(crate) fn read_file(&mut self, path: &OsStr) -> Result<Bytes, Failure> {
-        if path == "-" {
-            return self.read_stdin("give a FILE");
-        }
-        self.check_not_shell_stdin(Path::new(path))?;
-
-        let name = path.display().to_string();
-        let file = File::open(path)
-            .map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
-        read_value_to_end(file, &name)
-    }
-
     /// Fails if `path` is the standard input of the shell. Reading it would swallow the next
     /// commands.
     pub(crate) fn check_not_shell_stdin(&self, path: &Path) -> Outcome {
@@ -411,39 +359,6 @@ impl Context {
         }
         Ok(())
     }
-
-    /// Reads standard input to its end. Fails in the shell, with `alternative` as the advice.
-    fn read_stdin(&mut self, alternative: &str) -> Result<Bytes, Failure> {
-        if self.is_shell {
-            let message = "the shell reads its commands from standard input";
-            return Err(Failure::usage(format!("{message}; {alternative}")));
-        }
-
-        if io::stdin().is_terminal() {
-            print_note("reading standard input; Ctrl-D ends it");
-        }
-        let value = read_value_to_end(io::stdin().lock(), "standard input");
-        // `--timeout` applies to the cluster, not to the process that writes the value.
-        self.restart_deadline();
-        value
-    }
-}
-
-fn read_value_to_end(source: impl Read, name: &str) -> Result<Bytes, Failure> {
-    let mut value = Vec::new();
-    source
-        // Read one extra byte, to detect input that exceeds the limit.
-        .take(INPUT_VALUE_BYTES_MAX + 1)
-        .read_to_end(&mut value)
-        .map_err(|error| Failure::new(Exit::Other, format!("cannot read {name}: {error}")))?;
-
-    if value.len() as u64 > INPUT_VALUE_BYTES_MAX {
-        return Err(Failure::new(
-            Exit::Rejected,
-            format!("{name} is longer than {INPUT_VALUE_BYTES_MAX} bytes"),
-        ));
-    }
-    Ok(value.into())
 }
 
 /// The exit status of a process that a signal ended, as a shell reports it.

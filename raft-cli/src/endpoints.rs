@@ -1,7 +1,8 @@
 //! The file `endpoints`, with which a client's directory names the members of its cluster.
 
-use std::fs;
 use std::path::Path;
+
+use raft_kv_command_line::text_file;
 
 use crate::failure::Failure;
 
@@ -21,7 +22,7 @@ pub(crate) fn read(dir: &Path) -> Result<Option<Vec<String>>, Failure> {
         Failure::usage(format!("cannot read {}: {reason}", file.display()))
             .hint("it must list members as HOST:PORT,… in UTF-8; or use --endpoints")
     };
-    let text = fs::read_to_string(&file).map_err(|error| invalid(error.to_string()))?;
+    let text = text_file::read(&file).map_err(|error| invalid(error.to_string()))?;
     let endpoints = parse(&text);
     if endpoints.is_empty() {
         return Err(invalid("it has no address".to_owned()));
@@ -29,10 +30,9 @@ pub(crate) fn read(dir: &Path) -> Result<Option<Vec<String>>, Failure> {
     Ok(Some(endpoints))
 }
 
-/// Splits a list at commas and white space. Skips a byte order mark, and comments after `#`.
+/// Splits a list at commas and white space. Skips comments after `#`.
 pub(crate) fn parse(text: &str) -> Vec<String> {
-    text.trim_start_matches('\u{feff}')
-        .lines()
+    text.lines()
         .map(|line| line.split_once('#').map_or(line, |(before, _)| before))
         .flat_map(|line| line.split([',', ' ', '\t', '\r']))
         .filter(|endpoint| !endpoint.is_empty())
@@ -55,7 +55,7 @@ mod tests {
         for text in [
             "a:1,b:2",
             "a:1, b:2,\n",
-            "\u{feff}a:1\r\nb:2\r\n",
+            "a:1\r\nb:2\r\n",
             "# members\na:1 # first\n\n\tb:2",
         ] {
             assert_eq!(parse(text), ["a:1", "b:2"], "{text:?}");

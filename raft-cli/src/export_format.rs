@@ -20,29 +20,36 @@
 //!
 //! # Other input that the reader accepts
 //!
-//! The reader takes any sequence of JSON objects, with any white space, and ignores unknown fields.
-//! So it also reads several exports in a row, records without header and trailer, and the JSON of
-//! `get`. An object with a list `kvs` of records is the JSON of `range`, and one with `deleted` and
-//! then a list `previous` is that of `delete --prev`. Records may come in any order. A byte
-//! order mark at the start is skipped.
+//! The reader takes any sequence of JSON objects, with any white space. So it also reads several
+//! exports in a row, records without header and trailer, and the JSON of `get`. An object with a
+//! list `kvs` of records is the JSON of `range`, and one with `deleted` and then a list `previous`
+//! is that of `delete --prev`. The exports of [Consul and etcdctl](crate::foreign_exports) work
+//! too. Records may come in any order. A byte order mark at the start is skipped. An unknown field
+//! is an error, because it may change the meaning of its record.
 //!
 //! Input without any object is an error, because a command that fails early leaves empty output.
 //! The reader keeps one record in memory, also within `kvs`.
 
 use std::cell::Cell;
 use std::fmt;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufReader, Cursor, Read};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use raft_kv_api::{KEY_BYTES_MAX, VALUE_BYTES_MAX, escape_json, validate_key, validate_size};
 use raft_kv_client::api::{KeyValue, LeaseId, Revision};
+use raft_kv_command_line::text_file;
 use serde::Deserialize;
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
 
 use crate::arg_parsers::{format_lease_id, parse_lease_id};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{DisplayKey, bytes_json};
+use crate::foreign_exports::{self, CONSUL_FIELDS, ETCD_FIELDS};
+use crate::import_directory::IgnoredKeys;
+use crate::input_files::read_failure;
+use crate::json_errors;
+use crate::output::{DisplayKey, bytes_json, print_note};
 
 const FORMAT_NAME: &str = "raft-kv-export";
 const FORMAT_VERSION: u64 = 1;
@@ -50,6 +57,28 @@ const FORMAT_VERSION: u64 = 1;
 /// The maximum size of one record in JSON. An escaped byte takes up to six bytes, as in `\u0000`.
 /// The extra MiB is for other fields and the reader's buffer.
 const RECORD_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + (1 << 20);
+
+const HEADER_FIELDS: &[&str] = &["format", "version", "revision", "prefix"];
+const TRAILER_FIELDS: &[&str] = &["end", "count"];
+/// The fields of a record in an export, and those that `get`, `range` and `watch` add.
+const RECORD_FIELDS: &[&str] = &[
+    "key",
+    "value",
+    "lease",
+    "create_revision",
+    "mod_revision",
+    "version",
+    "found",
+    "revision",
+    "type",
+    "previous",
+];
+/// The fields around the records of `range`, `delete --prev` and `etcdctl get`.
+const LIST_FIELDS: &[&str] = &[
+    "kvs", "count", "more", "revision", "deleted", "previous", "header",
+];
+/// The most fields of one object. No valid object has as many.
+const FIELDS_MAX: usize = 32;
 
 /// One key-value pair of an export file. The key and the value are within the limits of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +94,10 @@ pub(crate) struct Record {
 pub(crate) struct Coverage {
     /// The prefix of each export in the input.
     pub(crate) prefixes: Vec<Bytes>,
-    /// Whether the input has the JSON of `range` or `delete`, which does not say what was selected.
+    /// Whether the input has a list of keys, as from `range`, that does not say what was selected.
     pub(crate) has_list_of_unknown_range: bool,
+    /// The keys that a directory leaves open.
+    pub(crate) ignored: IgnoredKeys,
 }
 
 /// Formats the header line of an export, with its newline.
@@ -108,11 +139,10 @@ pub(crate) fn parse(
     mut accept: impl FnMut(Record) -> Outcome,
 ) -> Result<Coverage, Failure> {
     let record_bytes_left = Cell::new(RECORD_BYTES_MAX);
-    let mut source = BufReader::new(SizeLimitedReader {
-        source,
+    let source = BufReader::new(SizeLimitedReader {
+        source: check_encoding(source, name)?,
         record_bytes_left: &record_bytes_left,
     });
-    check_encoding(&mut source, name)?;
 
     let mut json = serde_json::Deserializer::from_reader(source);
     let mut reader = RecordReader {
@@ -121,6 +151,8 @@ pub(crate) fn parse(
         records_since_header: None,
         coverage: Coverage::default(),
         failure: None,
+        has_etcd_value: false,
+        has_consul_flags: false,
     };
 
     let mut is_empty = true;
@@ -129,7 +161,7 @@ pub(crate) fn parse(
             Ok(()) => break,
             Err(error) if error.is_io() => Err(error),
             // `end` fails if more than white space is left, so parse the next object.
-            Err(_) => ObjectVisitor(&mut reader).deserialize(&mut json),
+            Err(_) => ObjectVisitor(&mut reader, Position::TopLevel).deserialize(&mut json),
         };
         if let Err(error) = parsed {
             return Err(reader
@@ -149,28 +181,27 @@ pub(crate) fn parse(
             "the last line of the export is missing",
         ));
     }
+    if reader.has_consul_flags {
+        print_note("some keys have flags in Consul, which are not imported");
+    }
     Ok(reader.coverage)
 }
 
-/// Skips a UTF-8 byte order mark. Fails if the input is gzip or UTF-16.
-fn check_encoding(source: &mut impl BufRead, name: &str) -> Outcome {
-    let start = source
-        .fill_buf()
-        .map_err(|error| parse_failure(name, &serde_json::Error::io(error)))?;
+/// Returns the input without its byte order mark. Fails if the input is gzip or UTF-16.
+fn check_encoding(mut source: impl Read, name: &str) -> Result<impl Read, Failure> {
+    let mut start = Vec::new();
+    let read = source.by_ref().take(4).read_to_end(&mut start);
+    read.map_err(|error| read_failure(name, &error))?;
 
-    match start {
-        [0xef, 0xbb, 0xbf, ..] => {
-            source.consume(3);
-            Ok(())
-        }
-        [0x1f, 0x8b, ..] => Err(Failure::usage(format!("{name} is compressed"))
-            .hint("read it through a pipe from `gzip -dc`")),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            Err(Failure::usage(format!("{name} is UTF-16, not UTF-8"))
-                .hint("Windows PowerShell converts output; export again in cmd.exe"))
-        }
-        _ => Ok(()),
+    if start.starts_with(b"\x1f\x8b") {
+        let failure = Failure::usage(format!("{name} is compressed"));
+        return Err(failure.hint("read it through a pipe from `gzip -dc`"));
     }
+    let start = text_file::strip_byte_order_mark(&start).map_err(|error| {
+        read_failure(name, &error)
+            .hint("Windows PowerShell converts output; export again in cmd.exe")
+    })?;
+    Ok(Cursor::new(start.to_vec()).chain(source))
 }
 
 /// Creates the failure for input that has `key` twice. The caller detects duplicates, because the
@@ -188,7 +219,8 @@ fn parse_failure(name: &str, error: &serde_json::Error) -> Failure {
         return truncation_failure(name, &format!("it ends within line {}", error.line()));
     }
 
-    let failure = Failure::usage(format!("{name} is not valid: {error}"));
+    let reason = json_errors::describe(error);
+    let failure = Failure::usage(format!("{name} is not valid: {reason}"));
     if error.is_syntax() {
         return failure.hint("use the output of `export`, or a directory with a file for each key");
     }
@@ -223,17 +255,47 @@ impl<R: Read> Read for SizeLimitedReader<'_, R> {
 /// The fields of one JSON object of the input: a header, a record, a trailer, a list or an error.
 #[derive(Default)]
 struct ObjectFields {
+    /// The names of all fields, including those whose values are not kept.
+    names: Vec<String>,
     format: Option<String>,
     version: Option<u64>,
     prefix: Option<JsonBytes>,
     key: Option<JsonBytes>,
     value: Option<JsonBytes>,
-    lease: Option<String>,
+    lease: Option<Value>,
+    flags: Option<u64>,
     count: Option<u64>,
     is_trailer: bool,
     is_list: bool,
-    is_deletion: bool,
-    is_error: bool,
+}
+
+impl ObjectFields {
+    fn has(&self, name: &str) -> bool {
+        self.names.iter().any(|other| other == name)
+    }
+
+    fn check_known(&self, known: &[&str]) -> Result<(), String> {
+        match self
+            .names
+            .iter()
+            .find(|name| !known.contains(&name.as_str()))
+        {
+            Some(name) => Err(format!("unknown field \"{name:.64}\"")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Where an object stands in the input, which says whose format it has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Position {
+    TopLevel,
+    /// In the list of `range` or `delete --prev`.
+    OwnList,
+    /// In a list that follows etcd's `header`.
+    EtcdList,
+    /// In a list at the top level.
+    ConsulList,
 }
 
 /// Checks the order of headers, records and trailers, and passes each record to `accept`.
@@ -246,28 +308,53 @@ struct RecordReader<'a> {
     coverage: Coverage,
     /// The failure that `accept` has returned. The parser's error can only carry a message.
     failure: Option<Failure>,
+    /// Whether a record of the current list of etcd has had a value.
+    has_etcd_value: bool,
+    /// Whether a record of Consul has had flags other than 0.
+    has_consul_flags: bool,
 }
 
 impl RecordReader<'_> {
-    fn handle_object(&mut self, fields: ObjectFields) -> Result<(), String> {
+    fn handle_object(
+        &mut self,
+        mut fields: ObjectFields,
+        position: Position,
+    ) -> Result<(), String> {
         self.record_bytes_left.set(RECORD_BYTES_MAX);
 
-        if let Some(JsonBytes(key)) = fields.key {
-            self.handle_record(build_record(key, fields.value, fields.lease)?)
-        } else if let Some(format) = fields.format {
+        if let Some(JsonBytes(key)) = fields.key.take() {
+            self.has_consul_flags |= fields.flags.is_some_and(|flags| flags != 0);
+            self.has_etcd_value |= position == Position::EtcdList && fields.value.is_some();
+            self.handle_record(build_record(key, fields, position)?)
+        } else if let Some(format) = &fields.format {
+            // Check the version first, because another version may have other fields.
+            self.handle_header(format, fields.version)?;
+            fields.check_known(HEADER_FIELDS)?;
             let prefix = fields.prefix.map(|JsonBytes(prefix)| prefix);
             self.coverage.prefixes.push(prefix.unwrap_or_default());
-            self.handle_header(&format, fields.version)
-        } else if fields.is_trailer {
-            self.handle_trailer(fields.count)
-        } else if fields.is_list {
-            self.coverage.has_list_of_unknown_range = true;
             Ok(())
-        } else if fields.is_error {
+        } else if fields.is_trailer {
+            fields.check_known(TRAILER_FIELDS)?;
+            self.handle_trailer(fields.count)
+        } else if fields.is_list || fields.has("header") {
+            self.handle_end_of_list(&fields)
+        } else if fields.has("error") {
             Err("the command that wrote it has failed, and left its error".to_owned())
         } else {
             Err("expected an object with \"key\" and \"value\"".to_owned())
         }
+    }
+
+    fn handle_end_of_list(&mut self, fields: &ObjectFields) -> Result<(), String> {
+        fields.check_known(LIST_FIELDS)?;
+        self.coverage.has_list_of_unknown_range = true;
+
+        // etcd leaves out an empty value, so a list of keys looks like keys with empty values.
+        let has_value = std::mem::take(&mut self.has_etcd_value);
+        if fields.has("header") && fields.count.is_some_and(|count| count > 0) && !has_value {
+            return Err("etcd's list has no values, as after --keys-only".to_owned());
+        }
+        Ok(())
     }
 
     fn handle_header(&mut self, format: &str, version: Option<u64>) -> Result<(), String> {
@@ -315,36 +402,65 @@ impl RecordReader<'_> {
 }
 
 /// Validates the fields of a JSON object, and builds a record from them.
-fn build_record(
-    key: Bytes,
-    value: Option<JsonBytes>,
-    lease: Option<String>,
-) -> Result<Record, String> {
-    validate_key(&key).map_err(|error| error.to_string())?;
-    let name = DisplayKey(&key);
-
-    let Some(JsonBytes(value)) = value else {
-        return Err(format!("key {name} has no \"value\""));
+fn build_record(key: Bytes, fields: ObjectFields, position: Position) -> Result<Record, String> {
+    let record = if position == Position::EtcdList {
+        fields.check_known(ETCD_FIELDS)?;
+        let value = fields.value.map(|JsonBytes(value)| value);
+        foreign_exports::etcd_record(&key, &value.unwrap_or_default(), fields.lease)?
+    } else if fields.has("flags") {
+        fields.check_known(CONSUL_FIELDS)?;
+        let value = required_value(&key, fields.value)?;
+        foreign_exports::consul_record(key, &value)?
+    } else if position == Position::ConsulList {
+        let message = "a list must be Consul's export, whose keys have \"flags\"; if the values are text and not base64, unwrap it with `jq '.[]'`";
+        return Err(message.to_owned());
+    } else if fields.has("mod_revision")
+        && foreign_exports::may_be_from_etcd(&key, fields.lease.as_ref())
+    {
+        let message = "this looks like a key of etcd in base64; import the unchanged output of `etcdctl get -w json`, or add \"lease\": null if it is text";
+        return Err(message.to_owned());
+    } else {
+        fields.check_known(RECORD_FIELDS)?;
+        own_record(key, fields)?
     };
-    validate_size("the value", value.len(), VALUE_BYTES_MAX)
-        .map_err(|error| format!("key {name}: {error}"))?;
 
-    let lease = match lease {
-        Some(text) => parse_lease_id(&text)
-            .ok_or_else(|| format!("the lease of key {name} is not a hexadecimal number"))?,
-        None => 0,
+    validate_key(&record.key).map_err(|error| error.to_string())?;
+    validate_size("the value", record.value.len(), VALUE_BYTES_MAX)
+        .map_err(|error| format!("key {}: {error}", DisplayKey(&record.key)))?;
+    Ok(record)
+}
+
+fn own_record(key: Bytes, fields: ObjectFields) -> Result<Record, String> {
+    let value = required_value(&key, fields.value)?;
+    let lease = match fields.lease {
+        None | Some(Value::Null) => 0,
+        Some(id) => id.as_str().and_then(parse_lease_id).ok_or_else(|| {
+            let key = DisplayKey(&key);
+            format!("the lease of key {key} is not a string with a hexadecimal number")
+        })?,
     };
     Ok(Record { key, value, lease })
 }
 
-/// A serde visitor that parses one JSON object, and passes its fields to the [`RecordReader`].
-struct ObjectVisitor<'a, 'b>(&'a mut RecordReader<'b>);
+fn required_value(key: &[u8], value: Option<JsonBytes>) -> Result<Bytes, String> {
+    match value {
+        Some(JsonBytes(value)) => Ok(value),
+        None => Err(format!("key {} has no \"value\"", DisplayKey(key))),
+    }
+}
+
+/// A serde visitor that parses one JSON object, and passes its fields to the [`RecordReader`]. At
+/// the top level, it also takes a list.
+struct ObjectVisitor<'a, 'b>(&'a mut RecordReader<'b>, Position);
 
 impl<'de> DeserializeSeed<'de> for ObjectVisitor<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        json.deserialize_map(self)
+        match self.1 {
+            Position::TopLevel => json.deserialize_any(self),
+            _ => json.deserialize_map(self),
+        }
     }
 }
 
@@ -355,54 +471,59 @@ impl<'de> Visitor<'de> for ObjectVisitor<'_, '_> {
         f.write_str("an object with \"key\" and \"value\"")
     }
 
+    fn visit_seq<S: SeqAccess<'de>>(self, list: S) -> Result<(), S::Error> {
+        self.0.coverage.has_list_of_unknown_range = true;
+        ListVisitor(self.0, Position::ConsulList).visit_seq(list)
+    }
+
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
+        let Self(reader, position) = self;
         let mut fields = ObjectFields::default();
         while let Some(name) = map.next_key::<String>()? {
+            if fields.has(&name) {
+                return Err(de::Error::custom(format!("duplicate field `{name:.64}`")));
+            }
+            if fields.names.len() == FIELDS_MAX {
+                return Err(de::Error::custom(
+                    "expected an object with \"key\" and \"value\"",
+                ));
+            }
+
             match name.as_str() {
                 "format" => fields.format = map.next_value()?,
                 "version" => fields.version = map.next_value()?,
                 "prefix" => fields.prefix = map.next_value()?,
-                "key" if fields.key.is_some() => return Err(de::Error::duplicate_field("key")),
                 "key" => fields.key = map.next_value()?,
-                "value" if fields.value.is_some() => {
-                    return Err(de::Error::duplicate_field("value"));
-                }
                 "value" => fields.value = map.next_value()?,
-                "lease" if fields.lease.is_some() => {
-                    return Err(de::Error::duplicate_field("lease"));
-                }
-                "lease" => fields.lease = map.next_value()?,
+                "lease" => fields.lease = Some(map.next_value()?),
+                "flags" => fields.flags = map.next_value()?,
                 "count" => fields.count = map.next_value()?,
                 "end" => fields.is_trailer = map.next_value()?,
-                // Reject etcd's JSON, which has a `header`: its keys and values look like text, but
-                // are base64.
-                "header" => {
-                    let message = "this is the JSON of etcd; use `raft-kv from-etcd` instead";
-                    return Err(de::Error::custom(message));
-                }
-                "deleted" => {
-                    map.next_value::<IgnoredAny>()?;
-                    fields.is_deletion = true;
-                }
-                list if list == "kvs" || (list == "previous" && fields.is_deletion) => {
-                    map.next_value_seed(ListVisitor(self.0))?;
+                list if list == "kvs" || (list == "previous" && fields.has("deleted")) => {
+                    let position = if fields.has("header") {
+                        Position::EtcdList
+                    } else {
+                        Position::OwnList
+                    };
+                    map.next_value_seed(ListVisitor(reader, position))?;
                     fields.is_list = true;
                 }
-                other => {
+                _ => {
                     map.next_value::<IgnoredAny>()?;
-                    fields.is_error |= other == "error";
                 }
             }
+            fields.names.push(name);
         }
 
         // The parser adds the line and the column to the message.
-        self.0.handle_object(fields).map_err(de::Error::custom)
+        reader
+            .handle_object(fields, position)
+            .map_err(de::Error::custom)
     }
 }
 
-/// A serde visitor that parses the list `kvs` or `previous`, and passes each element to the
-/// [`RecordReader`].
-struct ListVisitor<'a, 'b>(&'a mut RecordReader<'b>);
+/// A serde visitor that parses a list of records, and passes each to the [`RecordReader`].
+struct ListVisitor<'a, 'b>(&'a mut RecordReader<'b>, Position);
 
 impl<'de> DeserializeSeed<'de> for ListVisitor<'_, '_> {
     type Value = ();
@@ -420,7 +541,11 @@ impl<'de> Visitor<'de> for ListVisitor<'_, '_> {
     }
 
     fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<(), S::Error> {
-        while list.next_element_seed(ObjectVisitor(self.0))?.is_some() {}
+        let Self(reader, position) = self;
+        while list
+            .next_element_seed(ObjectVisitor(reader, position))?
+            .is_some()
+        {}
         Ok(())
     }
 }
@@ -552,11 +677,50 @@ mod tests {
     }
 
     #[test]
+    fn exports_of_consul_and_etcdctl_are_decoded() {
+        let record = |key: &'static str, value: &'static str, lease| Record {
+            key: key.into(),
+            value: value.into(),
+            lease,
+        };
+        let consul = r#"{"key":"app/","flags":0,"value":""},
+            {"key":"app/a","flags":7,"value":"NA==","namespace":"web"}"#;
+        let etcd = r#"{"header":{"revision":4},"kvs":[
+            {"key":"YXBwLw==","create_revision":2,"mod_revision":2,"version":1},
+            {"key":"YXBwL2E=","mod_revision":4,"value":"NA==","lease":31}],"count":2}"#;
+
+        for (text, lease) in [
+            (format!("[{consul}]"), 0),
+            (consul.replace("},", "}"), 0),
+            (etcd.to_owned(), 31),
+        ] {
+            let expected = vec![record("app/", "", 0), record("app/a", "4", lease)];
+            assert_eq!(parse_records(text.as_bytes()), Ok(expected), "{text}");
+        }
+        for empty in ["[]", r#"{"header":{"revision":4}}"#] {
+            assert_eq!(parse_records(empty.as_bytes()), Ok(vec![]));
+        }
+
+        // The key of this record of `range` is valid base64 too.
+        let own = r#"{"key":"app/","lease":null,"mod_revision":2,"value":"NA=="}"#;
+        assert_eq!(
+            parse_records(own.as_bytes()),
+            Ok(vec![record("app/", "NA==", 0)])
+        );
+    }
+
+    #[test]
     fn parse_error_names_the_problem_and_the_line() {
         let long_key = format!(r#"{{"key":"{}","value":""}}"#, "k".repeat(4097));
         for (line, expected) in [
             ("a\t1", "expected value"),
-            ("[]", "expected an object"),
+            ("[[]]", "expected an object"),
+            (r#"[{"key":"a","value":"NA=="}]"#, "Consul's export"),
+            (r#"{"key":"a","flags":0,"value":"4"}"#, "not base64"),
+            (r#"{"key":"a","value":"","ttl":5}"#, "unknown field \"ttl\""),
+            (r#"{"key":"a","value":"","count":5}"#, "unknown field"),
+            (r#"{"kvs":[],"next":"a"}"#, "unknown field"),
+            (r#"{"key":"YQ==","mod_revision":2,"value":"NA=="}"#, "etcd"),
             ("{}", "expected an object"),
             (r#"{"key":"a"}"#, "key \"a\" has no \"value\""),
             (r#"{"key":"","value":""}"#, "must not be empty"),
@@ -566,7 +730,10 @@ mod tests {
             (r#"{"key":"a","value":{"base64":"?"}}"#, "expected base64"),
             (r#"{"key":"a","value":"","lease":"x"}"#, "hexadecimal"),
             (r#"{"error":{"code":"unavailable"}}"#, "has failed"),
-            (r#"{"header":{},"kvs":[]}"#, "from-etcd"),
+            (
+                r#"{"header":{},"kvs":[{"key":"YQ=="}],"count":1}"#,
+                "--keys-only",
+            ),
             (r#"{"format":"other","version":1}"#, "expected the format"),
             (r#"{"format":"raft-kv-export","version":2}"#, "version 1"),
         ] {
@@ -584,7 +751,10 @@ mod tests {
 
         let error = |start: &[u8]| parse_records(start).unwrap_err();
         assert_eq!(error(b"\x1f\x8b\x08"), "FILE is compressed");
-        assert_eq!(error(b"\xff\xfe{\0"), "FILE is UTF-16, not UTF-8");
+        assert_eq!(
+            error(b"\xff\xfe{\0"),
+            "cannot read FILE: it is UTF-16; save it as UTF-8"
+        );
     }
 
     #[test]

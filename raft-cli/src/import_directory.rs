@@ -1,33 +1,56 @@
 //! Reads a directory with one file for each key, such as a checkout from Git.
 //!
 //! A key is the prefix and the path of its file within the directory. The value is the file's
-//! content. A text of one line loses its line ending, which editors add, and which most programs
-//! would take for a part of a setting.
+//! content. A text of one line loses its byte order mark and its line ending, which editors add,
+//! and which most programs would take for a part of a setting.
 //!
-//! Names that begin with `.git` are skipped, such as `.git` and `.gitignore`. A symbolic link is an
-//! error, because a commit could point it at any secret of the machine. So is an empty directory:
-//! Git has none, so the checkout is incomplete.
+//! Names that begin with `.git` are skipped, such as `.git` and `.gitignore`, and so is what the
+//! ignore rules of a checkout match. A symbolic link is an error, because a commit could point it
+//! at any secret of the machine. So is an empty directory: Git has none, so the checkout is
+//! incomplete.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use raft_kv_api::{VALUE_BYTES_MAX, validate_key};
+use ignore::{IncrementalIgnore, WalkBuilder};
+use raft_kv_api::{VALUE_BYTES_MAX, counted, validate_key};
 use raft_kv_command_line::quoting::quote_path;
+use raft_kv_command_line::text_file;
 
 use crate::arg_parsers::check_prefix_ends_with_separator;
 use crate::export_format::Record;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::import_source::Source;
+use crate::output::{DisplayKey, print_note};
+
+/// The most bytes that a text of one line loses: a byte order mark and CRLF.
+const LINE_FRAME_BYTES_MAX: u64 = 5;
+
+/// The keys that the files and directories would have if Git did not ignore them.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct IgnoredKeys(BTreeSet<Vec<u8>>);
+
+impl IgnoredKeys {
+    /// Whether `key` belongs to an ignored file, or lies in an ignored directory.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        let mut path = Vec::new();
+        // The key of a directory ends with a slash.
+        key.split_inclusive(|byte| *byte == b'/').any(|name| {
+            path.extend(name);
+            self.0.contains(&path)
+        })
+    }
+}
 
 /// Passes a record for each file to `accept`, in the order of the keys.
 pub(crate) fn read(
     source: Source<'_>,
     prefix: &[u8],
     mut accept: impl FnMut(Record) -> Outcome,
-) -> Outcome {
+) -> Result<IgnoredKeys, Failure> {
     let directory = source.path;
     if prefix.is_empty() {
         let message = format!(
@@ -40,9 +63,17 @@ pub(crate) fn read(
     check_safe_location(directory)?;
     check_not_kubernetes_volume(directory)?;
 
-    let mut files = BTreeMap::new();
-    find_files(directory, prefix, &mut files)?;
-    for (key, path) in files {
+    let mut search = FileSearch::new(directory)?;
+    search.add_directory(directory, Path::new(""), prefix)?;
+    if let Some(first) = search.ignored.0.first() {
+        let paths = counted(search.ignored.0.len() as u64, "path");
+        let first = DisplayKey(first);
+        print_note(format_args!(
+            "skipped {paths} that Git ignores, such as that of {first}"
+        ));
+    }
+
+    for (key, path) in search.files {
         let key = Bytes::from(key);
         validate_key(&key).map_err(|error| {
             Failure::new(Exit::Rejected, format!("{}: {error}", path.display()))
@@ -53,7 +84,7 @@ pub(crate) fn read(
             lease: 0,
         })?;
     }
-    Ok(())
+    Ok(search.ignored)
 }
 
 /// Fails if the directory holds Git's internal files, or if its path has a symbolic link that a
@@ -119,39 +150,85 @@ fn check_not_empty(directory: &Path) -> Outcome {
     Ok(())
 }
 
-/// Adds the path of each file in and below `directory` to `files`, under the file's key.
-fn find_files(directory: &Path, prefix: &[u8], files: &mut BTreeMap<Vec<u8>, PathBuf>) -> Outcome {
-    check_not_empty(directory)?;
-    for entry in fs::read_dir(directory).map_err(read_failure(directory))? {
-        let entry = entry.map_err(read_failure(directory))?;
-        let name = entry.file_name().into_encoded_bytes();
-        if name.to_ascii_lowercase().starts_with(b".git") {
-            continue;
-        }
+/// Finds the files of an import.
+struct FileSearch {
+    ignore_rules: IncrementalIgnore,
+    /// The path of each file, under its key.
+    files: BTreeMap<Vec<u8>, PathBuf>,
+    ignored: IgnoredKeys,
+}
 
-        let path = entry.path();
-        let kind = entry.file_type().map_err(read_failure(&path))?;
-        if kind.is_dir() {
-            find_files(&path, &[prefix, &name, b"/"].concat(), files)?;
-        } else if kind.is_file() {
-            files.insert([prefix, &name].concat(), path);
-        } else {
-            let message = format!("{} is a symbolic link or a special file", path.display());
-            return Err(Failure::usage(message).hint("remove it, or replace it with a copy"));
-        }
+impl FileSearch {
+    fn new(root: &Path) -> Result<FileSearch, Failure> {
+        // Use only Git's rules. By default, the library also skips hidden files and reads `.ignore`.
+        let ignore_rules = WalkBuilder::new(root.canonicalize().map_err(read_failure(root))?)
+            .hidden(false)
+            .ignore(false)
+            .build_matchers()
+            .pop()
+            .expect("each root has a matcher");
+        Ok(FileSearch {
+            ignore_rules,
+            files: BTreeMap::new(),
+            ignored: IgnoredKeys::default(),
+        })
     }
-    Ok(())
+
+    /// Adds each file in and below `directory`, whose path within the import is `relative`.
+    fn add_directory(&mut self, directory: &Path, relative: &Path, prefix: &[u8]) -> Outcome {
+        check_not_empty(directory)?;
+        for entry in fs::read_dir(directory).map_err(read_failure(directory))? {
+            let entry = entry.map_err(read_failure(directory))?;
+            let name = entry.file_name().into_encoded_bytes();
+            if name.to_ascii_lowercase().starts_with(b".git") {
+                continue;
+            }
+
+            let path = entry.path();
+            let relative = relative.join(entry.file_name());
+            let kind = entry.file_type().map_err(read_failure(&path))?;
+            let mut key = [prefix, &name].concat();
+            if kind.is_dir() {
+                key.push(b'/');
+            }
+
+            if self
+                .ignore_rules
+                .matched(&relative, kind.is_dir())
+                .is_ignore()
+            {
+                self.ignored.0.insert(key);
+            } else if kind.is_dir() {
+                self.add_directory(&path, &relative, &key)?;
+            } else if kind.is_file() {
+                self.files.insert(key, path);
+            } else {
+                let message = format!("{} is a symbolic link or a special file", path.display());
+                return Err(Failure::usage(message).hint("remove it, or replace it with a copy"));
+            }
+        }
+        Ok(())
+    }
 }
 
 fn read_value(path: &Path, is_exact: bool) -> Result<Vec<u8>, Failure> {
     let file = File::open(path).map_err(read_failure(path))?;
     let mut value = Vec::new();
-    // Read a line ending and one byte more, to detect a file that exceeds the limit.
-    file.take(VALUE_BYTES_MAX as u64 + 3)
+    // Read one byte more than the largest file, to detect one that exceeds the limit.
+    file.take(VALUE_BYTES_MAX as u64 + LINE_FRAME_BYTES_MAX + 1)
         .read_to_end(&mut value)
         .map_err(read_failure(path))?;
-    if !is_exact && let Some(line) = single_line(&value) {
-        value.truncate(line.len());
+
+    if !is_exact {
+        if is_single_line_in_utf16(&value) {
+            let failure = Failure::usage(format!("{} is UTF-16", path.display()));
+            return Err(failure.hint("save it as UTF-8, or add --exact to store its bytes"));
+        }
+        if let Ok(text) = text_file::strip_byte_order_mark(&value)
+            && let Some(line) = str::from_utf8(text).ok().and_then(single_line)
+        {
+            value = line.into();
+        }
     }
 
     if value.len() > VALUE_BYTES_MAX {
@@ -162,12 +239,25 @@ fn read_value(path: &Path, is_exact: bool) -> Result<Vec<u8>, Failure> {
     Ok(value)
 }
 
-/// Returns the content without its line ending, if it is one line of text.
-fn single_line(content: &[u8]) -> Option<&str> {
-    let line = str::from_utf8(content).ok()?.strip_suffix('\n')?;
-    let line = line.strip_suffix('\r').unwrap_or(line);
+/// Returns the text without its line ending, if it is one line.
+fn single_line(text: &str) -> Option<&str> {
+    let line = text
+        .strip_suffix("\r\n")
+        .or(text.strip_suffix('\n'))
+        .unwrap_or(text);
     let is_text = line.chars().all(|c| c == '\t' || !c.is_control());
     is_text.then_some(line)
+}
+
+/// Whether a file has the byte order mark of UTF-16, and then one line of text. The mark alone
+/// proves nothing, because binary data can begin with the same bytes.
+fn is_single_line_in_utf16(content: &[u8]) -> bool {
+    let text = match content {
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le(rest),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be(rest),
+        _ => return false,
+    };
+    text.is_ok_and(|text| single_line(&text).is_some())
 }
 
 fn read_failure(path: &Path) -> impl FnOnce(io::Error) -> Failure {

@@ -39,8 +39,10 @@ pub(crate) fn read(
     }
 
     if path.is_dir() {
-        import_directory::read(source, prefix, accept)?;
-        return Ok(Coverage::default());
+        return Ok(Coverage {
+            ignored: import_directory::read(source, prefix, accept)?,
+            ..Coverage::default()
+        });
     }
 
     let name = path.display().to_string();

@@ -30,8 +30,11 @@ mod context;
 mod endpoints;
 mod export_format;
 mod failure;
+mod foreign_exports;
 mod import_directory;
 mod import_source;
+mod input_files;
+mod json_errors;
 mod output;
 mod paging_and_batching;
 mod progress;
@@ -165,7 +168,7 @@ fn client_for(command: &Command, global: &mut GlobalOptions) -> Result<Client, F
     }
 
     global.find_cluster()?;
-    global.remove_url_schemes()?;
+    global.normalize_endpoints()?;
     connect(global)
 }
 

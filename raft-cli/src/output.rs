@@ -237,6 +237,15 @@ pub(crate) fn kv_json(kv: &KeyValue) -> Value {
     })
 }
 
+/// Like [`kv_json`], but without the field `value`.
+pub(crate) fn kv_json_without_value(kv: &KeyValue) -> Value {
+    let mut object = kv_json(kv);
+    if let Some(fields) = object.as_object_mut() {
+        fields.remove("value");
+    }
+    object
+}
+
 /// Adds a field to a JSON object.
 pub(crate) fn add_json_field(object: &mut Value, field: &str, value: Value) {
     if let Some(fields) = object.as_object_mut() {

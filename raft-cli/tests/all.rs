@@ -18,6 +18,7 @@ mod custom_state_machine;
 mod database;
 mod etcdctl_compatibility;
 mod export_import;
+mod file_formats;
 mod history;
 mod import_sync;
 #[cfg(feature = "tls")]
@@ -34,6 +35,7 @@ mod newer_cluster;
 mod pipes_signals_and_backups;
 #[cfg(feature = "tls")]
 mod releases;
+mod secrets;
 mod silent_input_loss;
 mod split_brain;
 mod status;

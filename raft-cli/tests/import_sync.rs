@@ -11,7 +11,7 @@ use crate::common::{CliOutput, TestEnv, cli_command, split_words, wait_until};
 use crate::history::put_numbered_keys;
 
 /// A directory with these files.
-fn directory_with<P: AsRef<str>>(
+pub(crate) fn directory_with<P: AsRef<str>>(
     files: impl IntoIterator<Item = (P, impl AsRef<[u8]>)>,
 ) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
@@ -23,7 +23,7 @@ fn directory_with<P: AsRef<str>>(
     directory
 }
 
-fn sync_directory(env: &TestEnv, directory: &TempDir, options: &str) -> CliOutput {
+pub(crate) fn sync_directory(env: &TestEnv, directory: &TempDir, options: &str) -> CliOutput {
     let line = format!("import . --sync --prefix app/ {options}");
     env.run_with_input(
         cli_command()

@@ -90,7 +90,7 @@ fn literal_option_allows_a_value_that_starts_with_an_at_sign() {
     let rejected = env.run_cli(&split_words("put mail @home"));
     rejected
         .assert_fails_with(2)
-        .assert_stderr_has("the text @home, add --literal");
+        .assert_stderr_has("--literal to store the text");
 
     let lines = "put mail @home --literal\ncas mail @home - --literal\nget mail\n";
     env.run_shell(&[], lines).assert_prints("OK 2\nOK 3\n-\n");

@@ -253,7 +253,7 @@ fn put_reads_its_value_from_a_file_or_stdin() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("value");
     std::fs::write(&file, [0xff, 0, b'\n', 0xfe]).unwrap();
-    env.run_cli(&["put", "file", &format!("@{}", file.display())])
+    env.run_cli(&["put", "file", "--file", file.to_str().unwrap()])
         .assert_prints("OK 2\n");
     assert_eq!(
         env.run_cli(&["get", "file"]).stdout_bytes,
@@ -281,7 +281,7 @@ fn put_reads_its_value_from_a_file_or_stdin() {
     env.run_cli(&["get", "copy"])
         .assert_prints("from\nthe pipe\n");
 
-    let absent = env.run_cli(&["put", "x", "@/nowhere/at/all"]);
+    let absent = env.run_cli(&["put", "x", "--file", "/nowhere/at/all"]);
     absent
         .assert_exit_code(2)
         .assert_stderr_starts_with("error: cannot open /nowhere/at/all: ");
@@ -322,8 +322,7 @@ fn a_failed_condition_exits_with_4() {
     env.run_cli(&["put", "a", "2", "--if-rev", "2", "--if-value", "1"])
         .assert_prints("OK 3\n");
     env.run_cli(&["cas", "a", "2", "3"]).assert_prints("OK 4\n");
-    let failed_cas = env.run_cli(&["cas", "a", "2", "4"]);
-    assert_eq!((failed_cas.status, failed_cas.stdout.as_str()), (4, "3\n"));
+    env.run_cli(&["cas", "a", "2", "4"]).assert_fails_with(4);
     env.run_cli(&["cas", "b", "2", "4"]).assert_fails_with(4);
 
     let failed_cas = env.run_cli(&["-o", "json", "cas", "a", "2", "4"]);
@@ -332,7 +331,7 @@ fn a_failed_condition_exits_with_4() {
         (&error["code"], &error["maybe_applied"]),
         (&json!("condition_failed"), &json!(false))
     );
-    assert_eq!(error["current"]["value"], json!("3"));
+    assert_eq!(error["current"]["mod_revision"], json!(4));
     let delete = env.run_cli(&["delete", "a", "--if-rev", "2"]);
     delete
         .assert_exit_code(4)
@@ -590,7 +589,7 @@ get a
     let text = env.run_shell(&[], input);
     assert_eq!(
         (text.status, text.stdout.as_str()),
-        (3, "OK 2\none two\none two\none two\n")
+        (3, "OK 2\none two\none two\n")
     );
     text.assert_stderr_starts_with("error: line 5: ");
     assert_eq!(

@@ -61,7 +61,11 @@ fn closed_stdout_does_not_hide_a_failing_exit_code() {
 #[test]
 fn shell_rejects_commands_that_would_read_its_stdin() {
     let env = TestEnv::new(1);
-    for line in ["put a @/dev/stdin", "import /dev/fd/0", "snapshot verify -"] {
+    for line in [
+        "put a --file /dev/stdin",
+        "import /dev/fd/0",
+        "snapshot verify -",
+    ] {
         let result = env.run_shell(&[], &format!("{line}\nrange --count\n"));
         assert_eq!(
             result

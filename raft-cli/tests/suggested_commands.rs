@@ -66,9 +66,11 @@ fn suggested_commands_include_the_endpoints() {
     env.run_cli(&split_words("role remove r"))
         .assert_exit_code(0);
 
-    let rejected = env.run_cli(&["txn", r#"{"then":[{"put":"a","value":"'"}]}"#]);
-    run_in_bash(rest_of_line_after(&rejected.stderr, "type: ")).assert_exit_code(0);
-    env.run_cli(&split_words("get a")).assert_prints("'\n");
+    let json = r#"{"then":[{"put":"a","value":"b c"}]}"#;
+    let rejected = env.run_cli(&["txn", json]);
+    let suggested = rest_of_line_after(&rejected.stderr, "pipe: ");
+    run_in_bash(&format!("JSON='{json}'; {suggested}")).assert_exit_code(0);
+    env.run_cli(&split_words("get a")).assert_prints("b c\n");
 }
 
 #[test]

@@ -267,6 +267,25 @@ fn a_changed_line_appears_in_a_unified_diff() {
 
 #[test]
 #[ignore = "needs script"]
+fn a_preview_without_a_question_has_no_values_even_at_a_terminal() {
+    let env = TestEnv::new(1);
+    env.run_shell(&[], "put a secret1\nput a secret2")
+        .assert_exit_code(0);
+
+    for (options, has_values) in [
+        ("--dry-run --values", true),
+        ("--dry-run", false),
+        ("--yes", false),
+    ] {
+        let mut terminal = Terminal::start(&env, &format!("revert a --to 2 {options}"));
+        assert_eq!(terminal.wait_for_text("change").wait_for_exit_code(), 0);
+        let screen = std::fs::read_to_string(terminal.home.path().join("screen")).unwrap();
+        assert_eq!(screen.contains("secret"), has_values, "{screen}");
+    }
+}
+
+#[test]
+#[ignore = "needs script"]
 fn a_waiting_lock_names_the_holder_and_warns_of_a_nested_deadlock() {
     let env = TestEnv::new(1);
     let nested = format!("lock job -- {} lock job -- true", quoted_binary_path());

@@ -6,7 +6,7 @@ mod help;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, Parser, Subcommand};
 use raft_kv_command_line::completions_and_man::Shell;
 use raft_kv_command_line::environment;
 
@@ -49,8 +49,8 @@ pub(crate) enum Command {
     ///
     /// Type one command per line, without `raft-cli`. Quotes work as in a Unix shell, but a JSON
     /// object or array is one word, and keeps its quotes. Lines that start with # are ignored. An
-    /// error does not end the shell, except for an unclosed quote in a pipe.
-    /// --timeout applies to each line.
+    /// error does not end the shell, except for an unclosed quote in a pipe. $'\xff' stands for the
+    /// byte 0xff. --timeout applies to each line.
     ///
     /// With a pipe, exit with the status of the first command that failed, or with 0. The
     /// interactive shell keeps a history, and Tab completes commands and keys. Ctrl-C stops a
@@ -149,10 +149,8 @@ fn parse_with_hints<L: CommandLine>(words: &[OsString]) -> Result<L, clap::Error
     let mut error = match try_parse::<L>(words) {
         Err(error) if is_missing_prefix_value(&error) => error,
         Err(error) => {
-            return Err(etcdctl_hints::suggest_equivalent(
-                suggest_prefix::<L>(error, words),
-                words,
-            ));
+            let error = etcdctl_hints::suggest_equivalent(suggest_prefix::<L>(error, words), words);
+            return Err(hide_stray_value::<L>(error, words));
         }
         parsed => return parsed,
     };
@@ -192,6 +190,28 @@ fn suggest_prefix<L: CommandLine>(mut error: clap::Error, words: &[OsString]) ->
         error.insert(ContextKind::Suggested, hint);
     }
     error
+}
+
+/// Replaces an error that would quote a value, or a part of it, as an unexpected argument.
+fn hide_stray_value<L: CommandLine>(error: clap::Error, words: &[OsString]) -> clap::Error {
+    const MESSAGE: &str = "unexpected argument, which is not shown because it may be a secret; \
+        put the value in quotes, and put -- before a value that starts with -\n";
+
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    let is_option_name = argument.is_some_and(|word| {
+        word.starts_with("--")
+            && !word.starts_with("---")
+            && word.chars().all(|c| c == '-' || c.is_ascii_lowercase())
+    });
+    if error.kind() != ErrorKind::UnknownArgument || is_option_name {
+        return error;
+    }
+
+    let partly_parsed = L::command().ignore_errors(true).try_get_matches_from(words);
+    match partly_parsed.as_ref().map(ArgMatches::subcommand_name) {
+        Ok(Some("put" | "cas" | "txn")) => clap::Error::raw(ErrorKind::UnknownArgument, MESSAGE),
+        _ => error,
+    }
 }
 
 /// Whether the error is that `--prefix` has no value.

@@ -4,17 +4,17 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv_client::WriteError;
 
 use super::put::print_written;
 use crate::arg_parsers::{LockCondition, non_empty_name_parser};
 use crate::context::Context;
 use crate::failure::{Outcome, WriteConditions};
+use crate::input_files::ValueSource;
 
 /// Compare and swap: set a key if it has the value OLD
 ///
-/// If the key has a different value, print that value and exit with status 4. A successful swap
-/// detaches the key from its lease.
+/// If the key has a different value, exit with status 4. A successful swap detaches the key from
+/// its lease.
 #[derive(Args, Debug)]
 // `put --if-value` does the same. This command stays for existing scripts.
 #[command(
@@ -28,18 +28,17 @@ pub(crate) struct CasArgs {
     /// Expected value
     #[arg(allow_negative_numbers = true)]
     old: OsString,
-    /// New value; use @FILE to read a file, or - to read standard input
+    /// New value, or - to read standard input. A value that starts with @ needs --file or --literal
     #[arg(allow_negative_numbers = true)]
     new: OsString,
-    /// Store NEW as it is, even if it starts with @ or is -
-    #[arg(long)]
-    literal: bool,
+    #[command(flatten)]
+    source: ValueSource,
     #[command(flatten)]
     lock: LockCondition,
 }
 
 pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
-    let new = context.read_value_to_store(args.new, args.literal)?;
+    let new = args.source.read(context, args.new)?;
     let key = Bytes::from(args.key.into_encoded_bytes());
     let old = Bytes::from(args.old.into_encoded_bytes());
     let conditions = WriteConditions {
@@ -53,22 +52,8 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
     if let Some(condition) = conditions.lock() {
         swap = swap.only_if(condition);
     }
-    let error = match swap.await {
-        Ok(written) => return print_written(context, &written, false, None),
-        Err(error) => error,
-    };
-
-    // Print the key's current value in text mode only. In JSON, the error object has the value.
-    if let WriteError::ConditionFailed {
-        current: Some(current),
-        ..
-    } = &error
-        // If the keys differ, `current` is the lock's key, whose value must not be printed.
-        && current.key == key
-        && !context.output.is_json()
-    {
-        // Ignore a write error, so that the exit status still reports the failed condition.
-        let _ = context.output.write_value(&current.value);
+    match swap.await {
+        Ok(written) => print_written(context, &written, false, None),
+        Err(error) => Err(conditions.failure(&key, error)),
     }
-    Err(conditions.failure(&key, error))
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use raft_kv_client::raw::Overview;
 use raft_kv_client::{JoinAs, MemberChange, MemberInfo, MemberKind};
+use raft_kv_command_line::address::{host_and_port, split_list};
 use raft_node_client::member_infos;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -98,11 +99,10 @@ pub(crate) enum MemberCommand {
         /// All voters, as in `raft-kv serve --cluster`
         #[arg(
             value_name = "ID=HOST:PORT,…",
-            value_delimiter = ',',
             required = true,
-            value_parser = parse_voter
+            value_parser = parse_voters
         )]
-        voters: Vec<(u64, String)>,
+        voters: Vec<Voters>,
     },
     /// Pause automatic replacements, readmissions and leadership transfers by priority
     Pause {
@@ -152,7 +152,7 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             } else {
                 JoinAs::Learner
             };
-            let add = MemberChange::add(id, address, role).force(force);
+            let add = MemberChange::add(id, host_and_port(&address), role).force(force);
             let (changed, members) = change_membership(context, add).await?;
             let (members, advice) = wait_for_node_start(context, id, members).await;
             if let Some(advice) = advice {
@@ -191,11 +191,11 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
                 change_membership(context, MemberChange::set_priority(id, priority)).await?;
             list_members(context, Some(changed)).await
         }
-        MemberCommand::SetVoters { voters } => set_voters(context, &voters).await,
+        MemberCommand::SetVoters { voters } => set_voters(context, &voters.concat()).await,
         MemberCommand::Pause { time } => pause_replacements(context, time).await,
         MemberCommand::Resume => pause_replacements(context, Duration::ZERO).await,
         MemberCommand::Update { id, address, force } => {
-            let update = MemberChange::set_address(id, address).force(force);
+            let update = MemberChange::set_address(id, host_and_port(&address)).force(force);
             let (changed, members) = change_membership(context, update).await?;
             print_members(context, Some(changed), &members)
         }
@@ -241,11 +241,25 @@ fn print_notes(context: &mut Context, notes: impl IntoIterator<Item = String>) -
     Ok(())
 }
 
+/// The ids and addresses of voters.
+type Voters = Vec<(u64, String)>;
+
+/// Parses `ID=HOST:PORT,…`.
+fn parse_voters(list: &str) -> Result<Voters, &'static str> {
+    let voters: Voters = split_list(list)
+        .map(parse_voter)
+        .collect::<Result<_, _>>()?;
+    if voters.is_empty() {
+        return Err("the list is empty");
+    }
+    Ok(voters)
+}
+
 /// Parses `ID=HOST:PORT`.
 fn parse_voter(text: &str) -> Result<(u64, String), &'static str> {
     let parsed = text.split_once('=').and_then(|(id, address)| {
-        let id = id.parse().ok().filter(|id| *id > 0)?;
-        Some((id, address.to_owned()))
+        let id = id.trim().parse().ok().filter(|id| *id > 0)?;
+        Some((id, host_and_port(address).to_owned()))
     });
     parsed.ok_or("use ID=HOST:PORT, with an id of at least 1")
 }

@@ -18,6 +18,7 @@ use crate::arg_parsers::{
 };
 use crate::context::Context;
 use crate::failure::{Outcome, WriteConditions};
+use crate::input_files::ValueSource;
 use crate::output::{add_json_field, kv_json};
 
 /// Set a key
@@ -29,21 +30,20 @@ use crate::output::{add_json_field, kv_json};
     visible_alias = "set",
     after_help = "\
 Example:
-  raft-cli put config @config.toml --if-rev 12
+  raft-cli put config --file config.toml --if-rev 12
   raft-cli put workers/7 10.0.0.7 --ttl 30s          also print the lease
-  raft-cli put mail @home --literal                  store the text, not a file"
+  raft-cli put --literal -- title \"$TEXT\"            store any text, also - or @home"
 )]
 pub(crate) struct PutArgs {
     /// Key
     #[arg(value_parser = non_empty_name_parser())]
     key: OsString,
-    /// Value; use @FILE to read a file, or - to read standard input
+    /// Value, or - to read standard input. A value that starts with @ needs --file or --literal
     #[arg(allow_negative_numbers = true)]
     value: OsString,
-    /// Store VALUE as it is, even if it starts with @ or is -
-    #[arg(long)]
-    literal: bool,
-    /// Print the previous value too
+    #[command(flatten)]
+    source: ValueSource,
+    /// Print the previous value too; with -o json, also if a condition does not hold
     #[arg(long, alias = "prev-kv")]
     prev: bool,
     /// Fail if the key exists
@@ -68,13 +68,14 @@ pub(crate) struct PutArgs {
 pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
     // Read the value before creating the request, because reading standard input restarts the time
     // limit.
-    let value = context.read_value_to_store(args.value, args.literal)?;
+    let value = args.source.read(context, args.value)?;
     let key = Bytes::from(args.key.into_encoded_bytes());
     let conditions = WriteConditions {
         must_be_absent: args.if_absent,
         revision: args.if_rev,
         value: args.if_value.map(|value| value.into_encoded_bytes().into()),
         lock: args.lock.if_lock,
+        reports_value: args.prev,
     };
 
     let mut put: Put = context.client().put(key.clone(), value);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::arg_parsers::{key_range, no_match_hint, parse_revision, prefix_hint};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{DisplayKey, kv_json, print_note};
+use crate::output::{DisplayKey, kv_json, kv_json_without_value, print_note};
 
 /// List keys and values
 ///
@@ -189,9 +189,9 @@ fn range_request(context: &Context, options: &ListOptions, keys: KeyRange) -> Ra
 }
 
 fn listed_json(kv: &KeyValue, keys_only: bool) -> Value {
-    let mut value = kv_json(kv);
-    if keys_only && let Some(fields) = value.as_object_mut() {
-        fields.remove("value");
+    if keys_only {
+        kv_json_without_value(kv)
+    } else {
+        kv_json(kv)
     }
-    value
 }

@@ -44,7 +44,8 @@ const RESTART_INITIAL_HINT: &str = "run the same command again; it starts with t
 /// With COMMAND, run it for each change instead, one at a time. COMMAND gets the environment
 /// variables RAFT_WATCH_TYPE, RAFT_WATCH_KEY and RAFT_WATCH_REVISION. Its standard input has the
 /// new value, or is empty after a deletion. Calls of raft-cli within COMMAND use the same cluster.
-/// If COMMAND fails, exit with status 1.
+/// If COMMAND fails, exit with status 1, and say how to resume. RAFT_WATCH_KEY has \xNN escapes if
+/// the key is not UTF-8 or has a zero byte.
 ///
 /// With --batch, run COMMAND once for each revision, however many keys its transaction has changed.
 /// COMMAND gets RAFT_WATCH_REVISION, and the changes on standard input, as `-o json` prints them.

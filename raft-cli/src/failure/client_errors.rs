@@ -9,7 +9,7 @@ use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 
 use super::{Exit, Failure};
-use crate::output::{DisplayKey, kv_json};
+use crate::output::{DisplayKey, kv_json_without_value};
 
 /// The hint for a client that a node cannot authenticate.
 pub(super) const AUTHENTICATION_HINT: &str = "use --tls-dir with the certificate of a user, or add --token-file with a token that is not expired or revoked; an admin can create both. A certificate with only a common name needs nodes with --common-name-users";
@@ -107,7 +107,7 @@ impl From<WriteError> for Failure {
                     ),
                     None => "the condition does not hold: there is no such key".to_owned(),
                 };
-                let current = current.as_ref().map_or(Value::Null, kv_json);
+                let current = current.as_ref().map_or(Value::Null, kv_json_without_value);
                 Failure {
                     extra_json_field: Some(("current", current)),
                     ..Failure::new(Exit::ConditionFailed, message)

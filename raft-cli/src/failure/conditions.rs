@@ -5,7 +5,7 @@ use raft_kv_client::WriteError;
 use raft_kv_client::api::{Condition, KeyValue, Token};
 
 use super::Failure;
-use crate::output::DisplayKey;
+use crate::output::{DisplayKey, kv_json};
 
 /// The conditions of a write, to report which one does not hold.
 #[derive(Debug, Default)]
@@ -15,6 +15,8 @@ pub(crate) struct WriteConditions {
     pub(crate) value: Option<Bytes>,
     /// The key that holds a lock, and the fencing token.
     pub(crate) lock: Option<(Bytes, Token)>,
+    /// Whether the user has asked for the key's value, so that the error in JSON may have it.
+    pub(crate) reports_value: bool,
 }
 
 impl WriteConditions {
@@ -26,16 +28,21 @@ impl WriteConditions {
 
     /// Converts the error of a write of `key` to a failure that names the failed condition.
     pub(crate) fn failure(&self, key: &[u8], error: WriteError) -> Failure {
-        let reason = match &error {
-            WriteError::ConditionFailed { current, .. } => {
-                self.describe_failed_condition(key, current.as_ref())
-            }
-            _ => None,
+        let WriteError::ConditionFailed { current, .. } = &error else {
+            return error.into();
         };
+        let current = current.clone();
 
         let mut failure = Failure::from(error);
-        if let Some(reason) = reason {
+        if let Some(reason) = self.describe_failed_condition(key, current.as_ref()) {
             failure.message = format!("the condition does not hold: {reason}");
+        }
+        // If the keys differ, `current` is the lock's key, whose value nobody has asked for.
+        if let Some(current) = current
+            && current.key == key
+            && self.reports_value
+        {
+            failure.extra_json_field = Some(("current", kv_json(&current)));
         }
         failure
     }
@@ -137,7 +144,7 @@ mod tests {
                 must_be_absent,
                 revision,
                 value: value.map(Bytes::from),
-                lock: None,
+                ..WriteConditions::default()
             };
             assert_eq!(
                 conditions

@@ -6,6 +6,7 @@ mod word_splitting;
 use std::io::{self, BufRead, IsTerminal};
 use std::path::PathBuf;
 
+use raft_kv_command_line::text_file;
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{Behavior, CompletionType, Config, Editor};
@@ -17,6 +18,7 @@ use crate::command_line::{ShellLine, parse_shell_line, usage_failure};
 use crate::commands::ShellCommand;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::input_files::read_failure;
 use crate::output::print_note;
 use crate::system;
 
@@ -57,6 +59,9 @@ fn run_piped(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
 
     while read_line(&mut input, &mut line, line_number + 1)? {
         line_number += 1;
+        // Any line may have a mark, because the input may be several files in a row.
+        let line = text_file::strip_byte_order_mark(&line)
+            .map_err(|error| read_failure("standard input", &error))?;
         if is_output_closed && !matches!(line.trim_ascii(), [] | [b'#', ..]) {
             let message = "the output was closed; this line and all after it were not run";
             let failure = Failure::new(first_failure_status.unwrap_or(Exit::Other), message);
@@ -65,7 +70,7 @@ fn run_piped(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
                 .hint("send the output to a file"));
         }
 
-        let text = str::from_utf8(&line).map(|line| line.trim_end_matches(['\r', '\n']));
+        let text = str::from_utf8(line).map(|line| line.trim_end_matches(['\r', '\n']));
         if text.is_ok_and(word_splitting::ends_inside_word) {
             // Stop at an unfinished line, because the next lines may be the rest of a value, not
             // commands.
@@ -73,13 +78,13 @@ fn run_piped(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
             let failure = Failure::new(first_failure_status.unwrap_or(Exit::Usage), message);
             return Err(failure
                 .with_line_number(line_number)
-                .hint("use @FILE for a value with several lines"));
+                .hint("use --file for a value with several lines"));
         }
 
         let outcome = match text {
             Ok(line) => run_line(runtime, context, line),
             Err(_) => Err(Failure::usage(
-                "it is not UTF-8; use @FILE for binary values",
+                "it is not UTF-8; use --file for binary values",
             )),
         };
         let outcome = outcome.map_err(|failure| failure.with_line_number(line_number));
@@ -107,13 +112,12 @@ fn read_line(
     line: &mut Vec<u8>,
     line_number: u64,
 ) -> Result<bool, Failure> {
-    let read_failure =
-        |error| Failure::new(Exit::Other, format!("cannot read standard input: {error}"));
-
     line.clear();
     // Limit the read, because an endless line would fill the memory.
     let mut limited = io::Read::take(input, LINE_BYTES_MAX as u64);
-    limited.read_until(b'\n', line).map_err(read_failure)?;
+    limited
+        .read_until(b'\n', line)
+        .map_err(|error| read_failure("standard input", &error))?;
 
     if line.len() >= LINE_BYTES_MAX {
         // The shell ends, because the rest of the line must not run as a command.

@@ -112,7 +112,7 @@ pub(super) fn unquote(raw_word: &str) -> Result<String, Failure> {
 
     // Reject a word that looks like invalid JSON, because it would silently lose its quotes.
     if json_start(raw_word).is_some() && raw_word.replace("\\\"", "").contains(['"', '\'']) {
-        let message = format!("the value that starts with {raw_word} is not valid JSON");
+        let message = "a value starts like JSON, but is not valid JSON";
         return Err(Failure::usage(message).hint("correct it, or put all of it in quotes"));
     }
 

@@ -146,6 +146,7 @@ impl LargeValue {
 
     /// The argument for [`put`].
     pub(crate) fn argument(&self) -> String {
-        shell_words::quote(&format!("@{}", self.0.path().display())).into_owned()
+        let path = self.0.path().to_str().unwrap();
+        format!("--file {}", shell_words::quote(path))
     }
 }

@@ -16,8 +16,8 @@ fn revert_after_a_long_preview(changed: &str) -> Output {
     let cluster = started(1);
     let file = cluster.path("value");
     fs::write(&file, "v".repeat(1 << 20)).unwrap();
-    let large = format!("@{}", file.display());
-    cluster.put("app/large", &large);
+    let large = file.to_str().unwrap();
+    cluster.cli(&["put", "app/large", "--file", large]);
     cluster.cli(&["delete", "app/large"]);
 
     // The preview does not fit into a pipe, so the revert waits until the test reads it.
@@ -32,7 +32,7 @@ fn revert_after_a_long_preview(changed: &str) -> Output {
 
     cluster.put(changed, "1");
     for _ in 0..UNRELATED_WRITES {
-        cluster.put("unrelated", &large);
+        cluster.cli(&["put", "unrelated", "--file", large]);
     }
     revert.wait_with_output().unwrap()
 }

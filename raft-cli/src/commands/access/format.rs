@@ -5,10 +5,13 @@ use std::ffi::OsString;
 use std::fmt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use raft_kv_api::access::NAMES_MAX;
 use raft_kv_client::api::{Access, KeyGrant, Permissions, Role, User};
-use serde::de::{self, MapAccess, Visitor};
+use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+
+use crate::json_errors;
 
 const GRANT_SYNTAX: &str = r"expected one grant: r:, w: or rw: and a key, such as 'rw:/app/*'; a * can only end a prefix; write a literal * as \x2a, and a space at either end as \x20";
 
@@ -54,9 +57,9 @@ struct JsonAccess {
     #[serde(skip_serializing)]
     version: Option<u64>,
     #[serde(skip_serializing)]
-    would_refuse: Value,
+    would_refuse: IgnoredAny,
     #[serde(skip_serializing)]
-    counted_ms: Value,
+    counted_ms: IgnoredAny,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -106,6 +109,10 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for UniqueNamesVisitor<T> {
             if self.0.contains_key(&name) {
                 return Err(de::Error::custom(format!("duplicate name {name:?}")));
             }
+            if self.0.len() == NAMES_MAX {
+                let message = format!("at most {NAMES_MAX} users and roles are allowed");
+                return Err(de::Error::custom(message));
+            }
             self.0.insert(name, map.next_value()?);
         }
         Ok(self.0)
@@ -154,7 +161,8 @@ pub(crate) fn to_json(access: &Access) -> Value {
 /// Parses an access document that is to replace `current`. Also returns the version that the JSON
 /// names, if any.
 pub(crate) fn from_json(text: &[u8], current: &Access) -> Result<(Access, Option<u64>), String> {
-    let document: JsonAccess = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    let document: JsonAccess =
+        serde_json::from_slice(text).map_err(|error| json_errors::describe(&error))?;
 
     let user = |(name, user): (String, JsonUser)| {
         let present = current.users.get(&name);

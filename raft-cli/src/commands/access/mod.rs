@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::status::fetch_overview;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::input_files::read_document;
 use crate::output::add_json_field;
 
 pub(super) use self::format::{format_grants, format_quota, grant_parser};
@@ -216,10 +217,10 @@ async fn check_no_lockout(context: &Context, reply: &AccessReply, next: &Access)
 }
 
 async fn replace_from_file(context: &mut Context, file: OsString, force: bool) -> Outcome {
-    let text = context.read_file(&file)?;
+    let text = read_document(context, &file)?;
     loop {
         let (reply, access) = read_access(context).await?;
-        let (mut next, file_version) = format::from_json(&text, &access)
+        let (mut next, file_version) = format::from_json(text.as_bytes(), &access)
             .map_err(|reason| Failure::usage(format!("{}: {reason}", file.display())))?;
         let users = counted(next.users.len(), "user");
         let roles = counted(next.roles.len(), "role");

@@ -56,7 +56,7 @@ pub(crate) struct DeleteArgs {
     if_rev: Option<u64>,
     #[command(flatten)]
     lock: LockCondition,
-    /// Print the previous value too
+    /// Print the previous value too; with -o json, also if a condition does not hold
     #[arg(long, alias = "prev-kv")]
     prev: bool,
 }
@@ -66,6 +66,7 @@ impl DeleteArgs {
         WriteConditions {
             revision: self.if_rev,
             lock: self.lock.if_lock.clone(),
+            reports_value: self.prev,
             ..WriteConditions::default()
         }
     }

@@ -21,6 +21,7 @@ use crate::arg_parsers::{check_prefix_ends_with_separator, prefix_option};
 use crate::confirm::require_yes;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::import_directory::IgnoredKeys;
 use crate::import_source::Source;
 use crate::output::{DisplayKey, print_note};
 use crate::paging_and_batching::nest_in_transactions;
@@ -49,7 +50,7 @@ pub(crate) async fn sync(context: &mut Context, request: SyncRequest<'_>) -> Out
 
 async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRange) -> Outcome {
     // Read the input before the cluster's newest revision, which a slow pipe would leave outdated.
-    let target = read_desired_state(context, request, &keys)?;
+    let (target, ignored) = read_desired_state(context, request, &keys)?;
 
     let client = context.client_without_deadline();
     let preview_revision = newest_revision(&client, &keys).await?;
@@ -66,7 +67,7 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
         target,
     );
     // Treat a closed pipe as an error, because a CI pipeline would take success for "no drift".
-    let plan = preview_sync(context, request, comparison)
+    let plan = preview_sync(context, request, comparison, &ignored)
         .await
         .map_err(|failure| failure.broken_pipe_as_error("nothing was changed"))?;
     let counts = plan.counts();
@@ -100,12 +101,13 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
     summary.print_written(&mut context.output, writer.last_write_revision(), &undo)
 }
 
-/// Reads the input. Fails if a sync with it would delete keys by mistake.
+/// Reads the input, and the keys that Git ignores in it. Fails if a sync with it would delete keys
+/// by mistake.
 fn read_desired_state(
     context: &Context,
     request: &SyncRequest<'_>,
     keys: &KeyRange,
-) -> Result<KeyStream, Failure> {
+) -> Result<(KeyStream, IgnoredKeys), Failure> {
     check_prefix_ends_with_separator(&request.prefix)?;
     let input = SortedInput::read(context, request.input, &request.prefix)?;
     let prefix = DisplayKey(&request.prefix);
@@ -145,7 +147,7 @@ fn read_desired_state(
             "keys of the input that do not start with {prefix} are ignored: {count}"
         ));
     }
-    Ok(KeyStream::Spooled(input.records))
+    Ok((KeyStream::Spooled(input.records), input.coverage.ignored))
 }
 
 /// Prints what would change, and returns it as a plan.
@@ -153,6 +155,7 @@ async fn preview_sync(
     context: &mut Context,
     request: &SyncRequest<'_>,
     mut comparison: KeyStreamComparison,
+    ignored: &IgnoredKeys,
 ) -> Result<WritePlan, Failure> {
     // Print requested values as diffs even without a terminal, because people read such logs.
     let piped = ValueFormat::Reviewable;
@@ -160,6 +163,7 @@ async fn preview_sync(
         &mut context.output,
         request.values,
         request.is_dry_run,
+        request.is_confirmed,
         piped,
     );
     while let Some(difference) = comparison.next_difference().await? {
@@ -171,6 +175,14 @@ async fn preview_sync(
                 format!("nothing was changed: key {key} of the input exists with a lease");
             return Err(Failure::new(Exit::Rejected, message)
                 .hint("delete that key, or remove it from the input"));
+        }
+        // Neither deleting the key nor leaving it is safe: its file may be generated, or a secret.
+        if !difference.old_has_lease && ignored.contains(&difference.key) {
+            let key = DisplayKey(&difference.key);
+            let message =
+                format!("nothing was changed: key {key} exists, but Git ignores its file");
+            return Err(Failure::usage(message)
+                .hint("delete the key, or include its file with a line `!NAME` in .gitignore"));
         }
         preview.add(&difference)?;
     }

@@ -27,9 +27,10 @@ impl Preview<'_> {
         output: &mut Output,
         options: ValueOptions,
         is_dry_run: bool,
+        is_confirmed: bool,
         piped: ValueFormat,
     ) -> Preview<'_> {
-        let values = if !options.prints_values(output) {
+        let values = if !options.previews_values(output, is_dry_run || is_confirmed) {
             ValueFormat::Omitted
         } else if !output.is_terminal() || output.is_json() {
             piped
@@ -71,8 +72,9 @@ impl Preview<'_> {
     pub(super) fn finish(self) -> Result<WritePlan, Failure> {
         if self.unlisted_count > 0 {
             let unlisted = self.unlisted_count;
-            self.output
-                .write_line(format!("… and {unlisted} more; --dry-run lists all"))?;
+            self.output.write_line(format!(
+                "… and {unlisted} more; --dry-run --values lists all"
+            ))?;
         }
         self.output.flush()?;
         Ok(self.plan)

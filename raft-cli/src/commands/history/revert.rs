@@ -30,13 +30,20 @@ use crate::progress;
 /// Find the revision of the mistake with `history`, and give the one before it to --to. A revert is
 /// an ordinary write, so it can be undone too, unless it is too large for the history.
 ///
-/// Show a preview, and ask for confirmation. If another client changes the keys after the preview,
-/// exit with status 4. If the revision is compacted, exit with status 8. Skip keys that had a lease
-/// at that revision, and new keys with a lease, so that no lock is recreated or released. If KEY is
-/// such a key, exit with status 9.
+/// Show a preview, and ask for confirmation. Without a terminal and --yes, exit with status 2. If
+/// another client changes the keys after the preview, exit with status 4; stop a program that writes
+/// there all the time, or choose a longer prefix. If the revision is compacted, exit with status 8.
+/// You need permission to read the selected keys, and to write those that differ.
+///
+/// Skip keys that had a lease at that revision, and new keys with a lease, so that no lock is
+/// recreated or released. If KEY is such a key, exit with status 9. A key that has only got its
+/// lease since is reverted and loses the lease, which a second revert cannot undo.
 ///
 /// Up to 10,000 changed keys and 1.5 MiB are written atomically. A larger revert takes several
-/// transactions, and the preview says so. If it is interrupted, revert to the same revision again.
+/// transactions in key order, and the preview says so. Other clients can see its intermediate
+/// states. It needs write permission for all selected keys, and stops if another client changes
+/// one. To resume, revert to the same revision without --yes and --if-unchanged-since, and check
+/// the preview for the writes of others.
 #[derive(Args, Debug)]
 #[command(aliases = ["undo", "rollback"], after_help = "\
 Example:
@@ -213,6 +220,7 @@ async fn preview_revert(
         &mut context.output,
         args.values,
         args.dry_run,
+        args.yes,
         ValueFormat::Whole,
     );
     while let Some(difference) = comparison.next_difference().await? {

@@ -3,6 +3,7 @@
 use clap::Args;
 use raft_kv_client::api::{KeyRange, Revision};
 
+use crate::confirm::can_ask;
 use crate::context::Context;
 use crate::output::Output;
 
@@ -10,7 +11,7 @@ use crate::output::Output;
 /// they are printed only at a terminal, unless the user decides otherwise.
 #[derive(Args, Debug, Clone, Copy)]
 pub(crate) struct ValueOptions {
-    /// Print values even if the output is not a terminal
+    /// Print values even if the output may end in a log
     #[arg(long)]
     values: bool,
     /// Print no values, even at a terminal
@@ -21,6 +22,12 @@ pub(crate) struct ValueOptions {
 impl ValueOptions {
     pub(super) fn prints_values(self, output: &Output) -> bool {
         self.values || (output.is_terminal() && !self.keys_only)
+    }
+
+    /// Whether a preview has the values. Many CI systems give a job a terminal, so only a question
+    /// shows that a person reads it. `is_unasked` is true with `--yes` and for a dry run.
+    pub(super) fn previews_values(self, output: &Output, is_unasked: bool) -> bool {
+        self.values || (self.prints_values(output) && !is_unasked && can_ask())
     }
 
     /// The option to append to a suggested command, so that it prints no more than this one.

@@ -41,21 +41,33 @@ const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing
 
 /// Import keys from a file or a directory, or make a prefix equal to it
 ///
-/// A file is the output of `export`. The JSON of `range`, `get` and `delete --prev` works too, and
-/// so do lines such as {"key": "a", "value": "1"}. In a directory, each file is a value, and its
-/// key is PREFIX and its path. A text file of one line is stored without its line ending. Names
-/// that begin with .git are skipped, but files that .gitignore lists are not.
+/// A file is the output of `export`, `consul kv export` or `etcdctl get -w json`. The JSON of
+/// `range`, `get` and `delete --prev` works too, and so do lines such as {"key": "a", "value": "1"}.
 ///
-/// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
-/// already exists with a different value. No key is deleted. Keys that had a lease are skipped, so
-/// that old locks are not recreated.
+/// In a directory, each file is a value, and its key is PREFIX and its path. A file with one line
+/// of text (UTF-8 without control characters other than tabs) loses its byte order mark and its
+/// line ending. Every other file is stored exactly. Names that begin with .git are skipped, and so
+/// is what the ignore rules of a Git checkout match, even if it is committed. A symbolic link is an
+/// error, because a commit could point it at a secret. So is an empty directory, which is usually a
+/// submodule that was not checked out.
 ///
-/// A large import is not atomic. If it fails midway, run it again: it skips the keys that already
-/// have the right value. --timeout applies to each request, not to the whole command.
+/// The whole input is checked first. Nothing is written if it is empty, invalid or truncated,
+/// repeats a key, or has a key that exists with another value or a lease (exit status 4). No key is
+/// deleted. Keys that had a lease are skipped, so that old locks are not recreated; to import one,
+/// remove its field `lease`. Input above 8 MiB is buffered in a private file in $TMPDIR, which takes
+/// memory if that is a tmpfs.
+///
+/// Each revision gets up to 768 keys or 1 MiB, so a larger import is not atomic. If it fails midway,
+/// run it again: it skips the keys that already have the right value, so it needs read permission
+/// too. --timeout applies to each request, not to the whole command.
 ///
 /// With --sync, show the differences, ask for confirmation, and then create, change and delete keys
-/// in one revision. Up to 10,000 keys with 1.5 MiB may differ. Keys with a lease stay as they are.
-/// Exit with status 4 if a dry run finds differences, or if the prefix changes after the preview.
+/// in one revision. Up to 10,000 keys with 1.5 MiB may differ; load more without --sync. Exit with
+/// status 4 if a dry run finds differences, or if the prefix changes after the preview. Keys with a
+/// lease stay as they are; if the input has a value for one, exit with status 9. Likely mistakes
+/// change nothing: an input without a key under PREFIX, an export of a longer prefix, a PREFIX that
+/// ends within a word, and an ignored file whose key exists. A file that is not sorted by key may
+/// have 64 MiB.
 #[derive(Args, Debug)]
 #[command(mut_args = only_with_sync)]
 #[command(after_help = "\
@@ -63,6 +75,7 @@ Example:
   raft-cli import app.jsonl
   raft-cli import app.jsonl --overwrite --dry-run      count what would change
   gzip -dc all.jsonl.gz | raft-cli import --prefix app/
+  consul kv export app/ | raft-cli import
   raft-cli import config/ --prefix app/ --sync         make app/ equal to the directory")]
 pub(crate) struct ImportArgs {
     /// File or directory to read, or - for standard input
@@ -71,7 +84,8 @@ pub(crate) struct ImportArgs {
     /// Import only keys that start with PREFIX; for a directory, put PREFIX before each path
     #[arg(long, value_name = "PREFIX", value_parser = optional_prefix_parser())]
     prefix: Option<OsString>,
-    /// Replace keys that exist with another value or with a lease
+    /// Replace keys that exist with another value or with a lease, and name the revision that has
+    /// their old values
     #[arg(long)]
     overwrite: bool,
     /// Keep keys that exist with another value
@@ -86,7 +100,7 @@ pub(crate) struct ImportArgs {
     /// With --sync: do not ask for confirmation
     #[arg(short, long, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
     yes: bool,
-    /// Store all bytes of a directory's files, even the line ending of a single line
+    /// Store all bytes of a directory's files, even of those with a single line
     #[arg(long)]
     exact: bool,
     #[command(flatten)]

@@ -4,6 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
+use raft_kv_command_line::address::host_and_port;
+
 use crate::commands::certs::parse_host;
 
 const PORT_DEFAULT: u16 = 7101;
@@ -42,11 +44,8 @@ impl FromStr for Address {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Address, Self::Err> {
-        let text = text.trim().to_ascii_lowercase();
-        let text = match text.split_once("://") {
-            Some(("http" | "https", rest)) => rest.trim_end_matches('/'),
-            _ => &text,
-        };
+        let text = text.to_ascii_lowercase();
+        let text = host_and_port(&text);
 
         let (host, port) = match text.rsplit_once(':') {
             // The colons of an IPv6 address do not start a port.

@@ -1,7 +1,6 @@
 //! The configuration with which Prometheus scrapes the nodes, in the directory of `monitor`.
 
-use std::fs;
-
+use raft_kv_command_line::text_file;
 use raft_net_tcp::advanced::ANY_NODE;
 use serde_json::json;
 
@@ -40,7 +39,7 @@ pub(super) fn update_targets(cluster: &Cluster<'_>, files: &mut StagedFiles) -> 
         return Ok(());
     }
 
-    let text = fs::read_to_string(&file).map_err(|error| read_failure(&file, &error))?;
+    let text = text_file::read(&file).map_err(|error| read_failure(&file, &error))?;
     match text.lines().find(|line| line.starts_with(TARGETS_START)) {
         Some(old) => files.write(&dir, FILE, &text.replacen(old, &targets_line(cluster), 1)),
         None => Ok(()),

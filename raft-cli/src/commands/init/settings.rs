@@ -1,9 +1,9 @@
 //! The file `config.toml` of a node.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
+use raft_kv_command_line::text_file;
 use toml::{Table, Value};
 
 use super::address::Address;
@@ -49,17 +49,11 @@ impl Settings {
             return Ok(None);
         }
 
-        let text = fs::read_to_string(&file).map_err(|error| read_failure(&file, &error))?;
+        let text = text_file::read(&file).map_err(|error| read_failure(&file, &error))?;
         let invalid = |reason: String| Failure::usage(format!("{}: {reason}", file.display()));
         let table: Table = text.parse().map_err(|error: toml::de::Error| {
-            let start = error.span().map_or(0, |span| span.start);
-            let line = text
-                .bytes()
-                .take(start)
-                .filter(|byte| *byte == b'\n')
-                .count()
-                + 1;
-            invalid(format!("line {line}: {}", error.message()))
+            let position = text_file::describe_position(&text, error.span());
+            invalid(format!("{position}: {}", error.message()))
         })?;
 
         let listed_id = table.get("id").map(Value::to_string).unwrap_or_default();
@@ -80,8 +74,12 @@ impl Settings {
             let (id, address) = node.split_once('=')?;
             Some((id.trim().parse().ok()?, address.parse().ok()?))
         };
-        let list = self.text("cluster").unwrap_or_default();
-        list.split(',').filter_map(parse).collect()
+        let lists = match self.0.get("cluster") {
+            Some(Value::Array(items)) => items.iter().filter_map(Value::as_str).collect(),
+            _ => Vec::from_iter(self.text("cluster")),
+        };
+        let nodes = lists.into_iter().flat_map(|list| list.split(','));
+        nodes.filter_map(parse).collect()
     }
 
     /// The address at which the members reach this node, which has the id `id`.

@@ -10,11 +10,12 @@ use raft_kv_api::{
     Condition, Delete, Field, KeyRange, LeaseId, Put, Query, Relation, Step, Transaction,
     escape_json,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
-use super::strict::{NonNullOption, StrictObject};
+use super::strict::{NonNullOption, StrictObject, bounded_list};
 use crate::arg_parsers::{key_range, parse_lease_id};
 use crate::export_format::JsonBytes;
+use crate::json_errors;
 
 /// Parses a transaction. The error says what is wrong, and where.
 pub(crate) fn parse(text: &[u8]) -> Result<Transaction, String> {
@@ -22,8 +23,12 @@ pub(crate) fn parse(text: &[u8]) -> Result<Transaction, String> {
     let parsed = serde_path_to_error::deserialize(&mut json);
     let JsonTransaction(transaction) = parsed.map_err(|error| {
         if error.inner().is_data() {
-            // The error may quote the name of a field, which must not control the terminal.
-            escape_json(error.to_string())
+            let reason = json_errors::describe(error.inner());
+            match error.path().iter().next() {
+                // The path has the names of fields, which must not control the terminal.
+                Some(_) => format!("{}: {reason}", escape_json(error.path().to_string())),
+                None => reason,
+            }
         } else {
             invalid_json_message(error.inner())
         }
@@ -44,11 +49,29 @@ struct JsonTransaction(Transaction);
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct TransactionFields {
-    #[serde(rename = "if")]
+    #[serde(rename = "if", deserialize_with = "condition_list")]
     conditions: Vec<JsonCondition>,
+    #[serde(deserialize_with = "step_list")]
     then: Vec<JsonStep>,
-    #[serde(rename = "else")]
+    #[serde(rename = "else", deserialize_with = "step_list")]
     otherwise: Vec<JsonStep>,
+}
+
+fn condition_list<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<JsonCondition>, D::Error> {
+    bounded_list(json, |_| 1)
+}
+
+fn step_list<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<JsonStep>, D::Error> {
+    bounded_list(json, |JsonStep(step)| count_parts(step))
+}
+
+/// Counts a step, or the conditions and steps of a nested transaction.
+fn count_parts(step: &Step) -> usize {
+    let Step::Transaction(nested) = step else {
+        return 1;
+    };
+    let steps = nested.then.iter().chain(&nested.otherwise);
+    nested.conditions.len() + steps.map(count_parts).sum::<usize>()
 }
 
 impl TryFrom<StrictObject<TransactionFields>> for JsonTransaction {
@@ -106,7 +129,7 @@ impl TryFrom<StrictObject<ConditionFields>> for JsonCondition {
             Some("!=") => Relation::NotEqual,
             Some("<") => Relation::Less,
             Some(">") => Relation::Greater,
-            Some(other) => return Err(format!("\"is\" must be =, !=, < or >, not {other:?}")),
+            Some(_) => return Err("\"is\" must be =, !=, < or >".into()),
         };
         let compared = [
             fields.value.take().map(|value| Field::Value(value.0)),
@@ -348,6 +371,18 @@ mod tests {
 
             let expected = format!("then[1].txn.then[0]{message}");
             assert!(error.starts_with(&expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn parsing_stops_at_the_limit_on_conditions_and_steps() {
+        let get = r#"{"get": "a"}"#;
+        let nested = format!(r#"{{"txn": {{"then": [{}]}}}}"#, [get; 128].join(","));
+        for (step, count) in [(get, 11_000), (&nested, 100)] {
+            // The list has no end, so only an early error can be about the limit.
+            let document = format!(r#"{{"then": [{}"#, vec![step; count].join(","));
+            let error = parse(document.as_bytes()).unwrap_err();
+            assert!(error.contains("more than 10240"), "{error}");
         }
     }
 

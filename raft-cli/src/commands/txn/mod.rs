@@ -9,13 +9,13 @@ use std::time::Duration;
 use clap::Args;
 use raft_kv_client::api::{LeaseId, Put, Step, StepReply};
 use raft_kv_client::{Lease, Transacted};
-use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 
 use super::lease::{add_lease_fields, clean_up_after_failed_write, grant_for_write, revoke_unused};
 use crate::arg_parsers::{format_lease_id, parse_ttl};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::input_files::read_document;
 use crate::output::kv_json;
 
 const AFTER_HELP: &str = r#"Format:
@@ -76,13 +76,13 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
             "save it in a file, and name that".to_owned()
         } else {
             let txn = context.output.cluster_options.append_to("raft-cli txn");
-            format!("type: printf %s {} | {txn}", quote(&file))
+            format!("pass it through a pipe: printf %s \"$JSON\" | {txn}")
         };
         return Err(Failure::usage(message).hint(hint));
     }
 
-    let text = context.read_file(&file)?;
-    let mut parsed = format::parse(&text)
+    let text = read_document(context, &file)?;
+    let mut parsed = format::parse(text.as_bytes())
         .map_err(|error| Failure::usage(error).hint("`txn --help` shows the format"))?;
 
     let then_uses_lease = !lease_fields_of_unleased_puts(&mut parsed.then).is_empty();

@@ -1,11 +1,12 @@
-//! Deserializers that reject two things that serde's derive accepts: a list for a struct, and
-//! `null` for an option.
+//! Deserializers that reject three things that serde's derive accepts: a list for a struct, `null`
+//! for an option, and a list of any size.
 
 use std::fmt;
 use std::marker::PhantomData;
 
+use raft_kv_api::PARTS_MAX;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{MapAccess, Visitor};
+use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 /// Deserializes a struct only from a JSON object, and not from a list.
@@ -54,5 +55,39 @@ impl<T> Default for NonNullOption<T> {
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for NonNullOption<T> {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         Ok(Self(Some(T::deserialize(json)?)))
+    }
+}
+
+/// Deserializes a list of conditions or steps. Fails as soon as no transaction can have as many,
+/// because they take much more memory than their JSON. `count_parts` includes nested ones.
+pub(super) fn bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    json: D,
+    count_parts: fn(&T) -> usize,
+) -> Result<Vec<T>, D::Error> {
+    json.deserialize_seq(ListVisitor(count_parts))
+}
+
+struct ListVisitor<T>(fn(&T) -> usize);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for ListVisitor<T> {
+    type Value = Vec<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
+
+    fn visit_seq<S: SeqAccess<'de>>(self, mut json: S) -> Result<Vec<T>, S::Error> {
+        let Self(count_parts) = self;
+        let mut list = Vec::new();
+        let mut parts = 0;
+        while let Some(element) = json.next_element()? {
+            parts += count_parts(&element);
+            if parts > PARTS_MAX {
+                let message = format!("more than {PARTS_MAX} conditions and steps");
+                return Err(de::Error::custom(message));
+            }
+            list.push(element);
+        }
+        Ok(list)
     }
 }
