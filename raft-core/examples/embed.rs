@@ -80,8 +80,8 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
                             .expect("an entry that was handed out");
                     }
                 }
-                Effect::Outcome(_, Outcome::Committed(_)) => {} // The command is not applied yet.
-                Effect::Outcome(id, Outcome::Unknown) => {
+                // A client that still waits learns that the outcome is unknown.
+                Effect::Outcome(id, _) => {
                     waiting.remove(&id.entry);
                 }
                 Effect::Event(_) => {} // A real driver logs the event.

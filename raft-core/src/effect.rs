@@ -9,9 +9,8 @@ use crate::types::{Boot, HardState, Index, JobId, LogId, MemberId, NodeId, Term}
 
 /// Identifies a proposal by its log entry.
 ///
-/// Keep the client of a command under [`entry`](Self::entry), and answer it when [`Effect::Apply`]
-/// has the entry with that id. Tell it that the result is unknown after [`Outcome::Unknown`], or if
-/// an [`Effect::InstallSnapshot`] covers the entry.
+/// Keep the client of a command under [`entry`](Self::entry). Reply when [`Effect::Apply`] has the
+/// entry with that id, or at the proposal's [`Effect::Outcome`].
 ///
 /// A membership change may need a second entry. It is complete only at its [`Effect::Outcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -94,8 +93,6 @@ pub enum Effect {
     /// Finish every earlier [`Effect::Apply`] first. Until you report completion, no entry is
     /// applied and no read becomes ready. Open the file at once, because a newer snapshot may
     /// replace it.
-    ///
-    /// The entries that the snapshot covers are skipped, so stop waiting for their results.
     InstallSnapshot(Snapshot),
     /// Compact the log up to this entry, which a durable snapshot covers. The driver may remove
     /// all, some or none of these entries, at any time.
@@ -109,8 +106,8 @@ pub enum Effect {
     ReadFailed(ReadId),
     /// The outcome of a proposal. Each proposal gets exactly one.
     ///
-    /// A committed command is **not applied yet**. If the reply depends on the state machine, send
-    /// it from the [`Effect::Apply`] that has the proposal's [entry](ProposalId::entry).
+    /// A committed command gets it after the [`Effect::Apply`] that has its
+    /// [entry](ProposalId::entry). That job may contain later commands too.
     Outcome(ProposalId, Outcome),
     /// The node has proof of split brain (two different committed histories) and has stopped. It
     /// rejects all envelopes, proposals and reads. See [Rollbacks](crate#rollbacks).
@@ -177,8 +174,8 @@ pub enum Outcome {
     /// The proposal is committed in this log entry. For a membership change, that is the entry of
     /// the final membership.
     Committed(LogId),
-    /// The node lost its leadership before it could commit the proposal. A later leader may or may
-    /// not commit it.
+    /// The node lost its leadership before it could commit the proposal, and a later leader may or
+    /// may not commit it. Or the node has since received a snapshot, which skips the entry.
     Unknown,
 }
 

@@ -13,6 +13,7 @@
 //! use raft_core::*;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! // With a real disk, the member ids come from the two steps under "Bootstrap".
 //! let me = MemberId { node: NodeId(1), incarnation: Incarnation(1) };
 //! let voters = Some(Membership::of_voters([(me, Default::default())])?);
 //! let mut storage = MemoryStorage::default();
@@ -89,7 +90,7 @@
 //! | [`Effect::InstallSnapshot`] | loads a received snapshot | [`snapshot_installed`] |
 //! | [`Effect::CompactLog`] | may remove the start of the log | |
 //! | [`Effect::ReadReady`], [`Effect::ReadFailed`] | replies to a read | |
-//! | [`Effect::Outcome`] | tells a client that the outcome of its proposal is unknown, or that its membership change is committed | |
+//! | [`Effect::Outcome`] | tells a client the outcome of its command or membership change | |
 //! | [`Effect::Forked`] | stops the node permanently after split brain, and keeps its data | |
 //! | [`Effect::Event`] | logs it, or ignores it | |
 //!
@@ -126,6 +127,10 @@
 //!
 //! The list may stay in the configuration. A node that has lost its data directory gets a new
 //! incarnation, which is not in the list, so it cannot bootstrap again.
+//!
+//! That holds for a list of one node too. A node that names itself as the only voter at each start
+//! bootstraps a second cluster when it has lost its directory. It stops with [`Effect::Forked`] at
+//! the first message of the old members, but what it has committed until then is lost.
 //!
 //! Do not let each node just ask the others for their incarnations. If one loses its directory
 //! meanwhile, they start with different memberships, and can lose committed entries.
@@ -262,7 +267,8 @@
 //!   know the present leader, and a removed node asks whether it was removed. So the addresses in
 //!   the membership are not enough. Let each node tell its own address when it connects, and
 //!   respond there: the sender may also have moved since. With raft-net-tcp, send it in
-//!   `Local::application`, as the replicated counter does.
+//!   `Local::application`, as the replicated counter does. The core cannot supply that address,
+//!   because an [`Envelope`] has none, and a follower receives no membership before it responds.
 //! - **Call [`receive`](Raft::receive) for all waiting envelopes before [`tick`](Raft::tick).**
 //!   After a pause of the process, the node then hears its leader first.
 //! - **Exit the process after an I/O error.** If a write or an fsync fails, the content of the disk
@@ -271,7 +277,8 @@
 //!
 //! # Guarantees
 //!
-//! - Each accepted proposal has exactly one [`Outcome`], which may be [`Outcome::Unknown`].
+//! - Each accepted proposal has exactly one [`Outcome`], which may be [`Outcome::Unknown`]. A
+//!   command is reported as committed only after its [`Effect::Apply`].
 //! - [`Effect::Apply`] contains only committed entries, each once per boot. By default, they are
 //!   also durable on this node ([`StateMachineKind`]).
 //! - Reads are linearizable without trusting clocks (ReadIndex, thesis §6.4).

@@ -32,6 +32,7 @@ use crate::read::read_index::ReadOrigin;
 use crate::repair;
 use crate::replication::apply::ApplyState;
 use crate::replication::commit::needs_commit_broadcast;
+use crate::replication::outcomes::CommittedProposals;
 use crate::role::{Leadership, PendingProposal, Role, RoleName};
 use crate::snapshot::Snapshots;
 use crate::types::{HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
@@ -73,6 +74,7 @@ pub struct Raft {
     /// The highest index at which this log is known to match the log of the current term's leader.
     pub(crate) verified_index: Index,
     pub(crate) pending_writes: PendingWrites,
+    pub(crate) committed_proposals: CommittedProposals,
     /// The commit index that the newest write to stable storage contains.
     pub(crate) stored_commit: Index,
 
@@ -206,7 +208,8 @@ impl Raft {
     }
 
     /// Appends commands to the log. Only the leader accepts them. Exactly one [`Effect::Outcome`]
-    /// follows for each command.
+    /// follows for each command: [`Outcome::Committed`](crate::Outcome::Committed) comes after the
+    /// [`Effect::Apply`] that has its entry.
     ///
     /// A batch costs hardly more than a single command.
     ///
@@ -270,7 +273,6 @@ impl Raft {
             };
 
             let bytes = entry.len_bytes();
-            // The outcome is reported when the commit index reaches this entry.
             leadership.pending_proposals.push_back(PendingProposal {
                 id: ProposalId { entry: id },
                 bytes,

@@ -36,8 +36,7 @@ impl Raft {
     /// because copying them would be expensive.
     pub(crate) fn on_envelope(&mut self, envelope: &mut Envelope) -> Result<(), Rejected> {
         // The checks run from cheap to expensive: first the address, then the content.
-        self.check_envelope(envelope)?;
-        self.stop_if_superseded(envelope);
+        self.check_envelope_for_fork(envelope)?;
         if self.is_forked() {
             return Ok(());
         }
@@ -433,7 +432,7 @@ impl SenderKind {
 }
 
 /// Checks that the fields of an envelope are consistent. The handlers rely on this.
-fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
+pub(crate) fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
     // No entry is newer than its sender's term, and index 0 belongs to term 0.
     let valid_id = |id: LogId| {
         id.index.0 < TERM_AND_INDEX_MAX

@@ -26,6 +26,7 @@ mod recover;
 mod regressions;
 mod replication_stalls;
 mod rule_tables;
+mod second_bootstrap;
 mod slow_leaders;
 mod slow_links;
 mod storage_conformance;

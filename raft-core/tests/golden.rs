@@ -41,6 +41,7 @@
 //! | `damaged N`, `log-damaged N INDEX` | report that the newest snapshot file of N is corrupt, or its log up to INDEX |
 //! | `join N [INCARNATION]` | start a new, empty node |
 //! | `wipe N INCARNATION` | N loses its disk and returns empty, as a new member |
+//! | `bootstrap-again N INCARNATION` | N loses its disk, and bootstraps a cluster with the same id as its only voter |
 //! | `change N STEP… [at=ID]` | let N change the membership, if it is still the one in entry ID |
 //! | `transfer N [TO]` | let N transfer leadership |
 //! | `inject KIND from=N to=M term=T …` | deliver a message that is written by hand |
@@ -141,7 +142,7 @@ impl goldenscript::Runner for Script {
             "copy" | "roll-back" => self.copies(command)?,
             "repair" => self.repair(command)?,
             "delays" => self.set_delays(command)?,
-            "join" | "wipe" => self.join_or_wipe(command)?,
+            "join" | "wipe" | "bootstrap-again" => self.join_or_wipe(command)?,
             "change" | "transfer" => self.change_or_transfer(command)?,
             "isolate" | "disconnect" | "heal" => self.run_link_command(command)?,
             "messages" | "status" | "log" => self.show(command)?,
@@ -368,7 +369,8 @@ impl Script {
         args.reject_next()?;
         match command.name.as_str() {
             "join" => self.cluster().join(id, incarnation),
-            _ => self.cluster().wipe(id, incarnation),
+            "wipe" => self.cluster().wipe(id, incarnation),
+            _ => self.cluster().wipe_and_bootstrap(id, incarnation),
         }
         Ok(String::new())
     }

@@ -1,11 +1,11 @@
 //! Regression tests with contradictory envelopes and badly timed inputs. Each test is for a former
 //! bug that the random attack in `hostile.rs` had not found.
 
-use crate::harness::{envelope, identity, member, membership, request, short_timeouts};
+use crate::harness::{Cluster, envelope, identity, member, membership, request, short_timeouts};
 use bytes::Bytes;
 use raft_core::{
     ChangeStep, Effect, Entry, Envelope, Incarnation, Index, JobId, LogId, MemberId, MemberRole,
-    MembershipChange, Message, NodeId, Payload, Raft, RoleName, Snapshot,
+    MembershipChange, Message, NodeId, Outcome, Payload, Raft, RoleName, Snapshot,
 };
 
 fn promotable(incarnation: u64) -> ChangeStep {
@@ -152,4 +152,40 @@ fn served_read_index_requests_use_no_memory_while_applying_hangs() {
         "{before}, and now {}",
         size(&raft)
     );
+}
+
+/// The followers commit a command that the leader's disk lacks, so the leader does not apply it.
+/// Then a snapshot of the next leader skips it, and its client must not wait forever.
+#[test]
+fn committed_proposal_that_a_snapshot_skips_ends_as_unknown() {
+    let mut cluster = Cluster::bootstrap_voters(short_timeouts(1), 3);
+    while cluster.leader().is_none() {
+        cluster.tick(1, 1);
+        cluster.deliver_all();
+    }
+    cluster.node(1).holds_writes = true;
+    let proposal = cluster.propose(1, &["a"]).unwrap()[0];
+    cluster.deliver_all();
+    assert_eq!(cluster.raft(1).commit(), proposal.index);
+    assert_eq!(cluster.node(1).outcomes.get(&proposal), None);
+
+    let raft = cluster.raft(1);
+    let snapshot = Snapshot {
+        last: LogId::new(9, 3),
+        membership: membership(1..=3),
+        membership_at: Raft::BOOTSTRAP_ENTRY,
+    };
+    let id = request(1);
+    raft.receive(envelope(2, 3, Message::InstallSnapshot { id, snapshot }))
+        .unwrap();
+
+    let mut outcomes = Vec::new();
+    while let Some(effect) = raft.next_effect() {
+        match effect {
+            Effect::Persist(job) => raft.persisted(job.id).unwrap(),
+            Effect::Outcome(id, outcome) => outcomes.push((id.entry, outcome)),
+            _ => {}
+        }
+    }
+    assert_eq!(outcomes, [(proposal, Outcome::Unknown)]);
 }

@@ -1,26 +1,54 @@
 //! The [`Storage`] of raft-core, on a [`Log`]. It needs the feature `raft-core`.
 //!
+//! A cluster is [bootstrapped](raft_core#bootstrap) in two steps. First, each node creates its
+//! directory and prints its member id. Then each node starts with the list of all these ids, even
+//! if the list has only one.
+//!
 //! ```
 //! use std::hash::{BuildHasher, RandomState};
+//! use std::path::Path;
 //!
 //! use raft_core::{ClusterId, Config, LogId, MemberId, Membership, NodeId, Opened, Raft};
 //! use raft_log::Options;
 //! use raft_log::storage::LogStorage;
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-//! # let dir = tempfile::tempdir()?;
-//! let (mut storage, incarnation) = LogStorage::open(&dir, Options::new("orders, node 1"))?;
-//! let member = MemberId { node: NodeId(1), incarnation };
-//! let voters = Membership::of_voters([(member, Default::default())])?;
+//! type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 //!
-//! // Bootstraps a cluster at the first start, and recovers the node at each later start.
-//! let cluster = ClusterId(*b"orders cluster 1");
-//! // The seed must be different at each start.
-//! let config = Config::new(RandomState::new().hash_one("seed"));
-//! // A state machine on disk passes the last entry that it has applied instead.
-//! let applied = LogId::ZERO;
-//! let Opened { raft, state } =
-//!     Raft::open(config, cluster, member, Some(voters), &mut storage, applied)?;
+//! fn open(dir: &Path, node: NodeId) -> Result<(LogStorage, MemberId)> {
+//!     let (storage, incarnation) = LogStorage::open(dir, Options::new("orders"))?;
+//!     Ok((storage, MemberId { node, incarnation }))
+//! }
+//!
+//! /// Bootstraps the cluster at the first start, and recovers the node at each later start. A node
+//! /// that joins a running cluster has no `initial_members`.
+//! fn start(dir: &Path, node: NodeId, initial_members: &[MemberId]) -> Result<(Opened, LogStorage)> {
+//!     let (mut storage, me) = open(dir, node)?;
+//!     let voters = match initial_members {
+//!         [] => None,
+//!         ids => Some(Membership::of_voters(ids.iter().map(|&id| (id, Default::default())))?),
+//!     };
+//!
+//!     let cluster = ClusterId(*b"orders cluster 1");
+//!     // The seed must be different at each start.
+//!     let config = Config::new(RandomState::new().hash_one("seed"));
+//!     // A state machine on disk passes the last entry that it has applied instead.
+//!     let applied = LogId::ZERO;
+//!     Ok((Raft::open(config, cluster, me, voters, &mut storage, applied)?, storage))
+//! }
+//!
+//! # fn main() -> Result<()> {
+//! # let scratch = tempfile::tempdir()?;
+//! # let dir = &scratch.path().join("node-1");
+//! // Step 1, once: the operator copies the printed id into the configuration.
+//! let printed = open(dir, NodeId(1))?.1.to_string();
+//!
+//! // Step 2, at each start.
+//! let initial_members = [printed.parse()?];
+//! start(dir, NodeId(1), &initial_members)?;
+//!
+//! // A node that has lost its directory is not in the list, so it cannot bootstrap again.
+//! std::fs::remove_dir_all(dir)?;
+//! assert!(start(dir, NodeId(1), &initial_members).is_err());
 //! # Ok(())
 //! # }
 //! ```

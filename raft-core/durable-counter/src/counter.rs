@@ -271,7 +271,7 @@ impl Node {
             Effect::InstallSnapshot(snapshot) => self.install(&snapshot)?,
             Effect::CompactLog { up_to } => self.storage.compact(up_to)?,
 
-            // A committed write gets its reply when it is applied.
+            // A committed write has had its reply when it was applied.
             Effect::Outcome(id, Outcome::Committed(_)) => self.finish(Awaited::Change(id), "done"),
             Effect::Outcome(id, Outcome::Unknown) => {
                 self.finish(Awaited::Apply(id.entry), "unknown");
@@ -300,14 +300,7 @@ impl Node {
 
     fn install(&mut self, snapshot: &Snapshot) -> Result<()> {
         self.total = self.load_total(snapshot)?.ok_or("a snapshot is missing")?;
-        self.raft.snapshot_installed(snapshot.last)?;
-
-        // If this node was the leader, the snapshot has skipped the entries of its clients.
-        let is_write = |awaited: &Awaited, _: &mut _| matches!(awaited, Awaited::Apply(_));
-        for (_, client) in self.clients.extract_if(is_write) {
-            reply(&client, "unknown".into());
-        }
-        Ok(())
+        Ok(self.raft.snapshot_installed(snapshot.last)?)
     }
 
     fn load_total(&mut self, snapshot: &Snapshot) -> Result<Option<u64>> {

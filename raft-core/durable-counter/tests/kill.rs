@@ -455,5 +455,5 @@ async fn a_node_that_has_seen_a_fork_does_not_start_again() {
 
     assert!(!cluster.process(1).wait(WAIT_TIMEOUT).unwrap().success());
     let error = cluster.start_and_fail(1);
-    assert!(error.contains("node 2 leads term 1000"), "{error}");
+    assert!(error.contains("node 2 in term 1000"), "{error}");
 }

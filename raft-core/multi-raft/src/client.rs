@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raft_core::NodeId;
+use raft_core::{MemberId, NodeId};
 use raft_net_tcp::{Client as Connection, Dial, NetworkConfig, RequestError, Role};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -56,9 +56,20 @@ impl Client {
     /// on an initial membership.
     async fn create(&self, group: GroupId) -> Result<()> {
         let [first, second, third] = [0, 1, 2].map(|step| NodeId((group + step) % 3 + 1));
-        self.ask_host(first, Request::Create(group)).await?;
+        // The first host alone cannot tell a new group from one that it has lost with its disk.
+        if self.find(group, second).await?.is_none() && self.find(group, third).await?.is_none() {
+            self.ask_host(first, Request::Create(group)).await?;
+        }
         self.add_replica(group, second).await?;
         self.add_replica(group, third).await
+    }
+
+    /// Returns the host's replica of the group, if it has one.
+    async fn find(&self, group: GroupId, host: NodeId) -> Result<Option<MemberId>> {
+        match self.ask_host(host, Request::Find(group)).await? {
+            Response::Member(member) => Ok(member),
+            other => bail!("expected a member, but got {other:?}"),
+        }
     }
 
     async fn add_replica(&self, group: GroupId, host: NodeId) -> Result<()> {
@@ -84,7 +95,7 @@ impl Client {
         self.add_replica(group, to).await?;
         self.ask_group(group, GroupRequest::RemoveHost(from))
             .await?;
-        if let Response::Member(Some(old)) = self.ask_host(from, Request::Find(group)).await? {
+        if let Some(old) = self.find(group, from).await? {
             self.ask_host(from, Request::Delete(group, old)).await?;
         }
         Ok(())

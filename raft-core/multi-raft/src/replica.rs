@@ -230,15 +230,9 @@ impl Replica {
                     .context("a snapshot has no state")?;
                 self.count = from_bytes(&state)?;
                 self.raft.snapshot_installed(snapshot.last)?;
-
-                // The snapshot has skipped the entries that clients of an earlier term wait for.
-                let is_write = |awaited: &Awaited, _: &mut _| matches!(awaited, Awaited::Apply(_));
-                for (_, client) in self.clients.extract_if(is_write) {
-                    Response::Unknown.send_to(&client);
-                }
             }
             Effect::CompactLog { up_to } => self.storage.compact(up_to)?,
-            // The client gets its response when the entry is applied.
+            // The client has had its response when the entry was applied.
             Effect::Outcome(_, Outcome::Committed(_)) => {}
             Effect::Outcome(id, Outcome::Unknown) => {
                 self.respond(Awaited::Apply(id.entry), Response::Unknown)

@@ -28,6 +28,7 @@ use crate::persistence::pending_writes::{PendingWrites, SnapshotRecord};
 use crate::raft::{Raft, ReportedRole};
 use crate::read::follower_read::ForwardedReads;
 use crate::replication::apply::ApplyState;
+use crate::replication::outcomes::CommittedProposals;
 use crate::role::{Role, RoleName};
 use crate::snapshot::{Snapshot, Snapshots};
 use crate::types::{ClusterId, HardState, Identity, Index, LogId, Term};
@@ -188,6 +189,7 @@ impl Raft {
 
             verified_index: Index::ZERO,
             pending_writes: PendingWrites::new(last.index, (hard_state.term, hard_state.voted_for)),
+            committed_proposals: CommittedProposals::default(),
             stored_commit: hard_state.commit,
 
             memberships: MembershipLog::new(memberships),

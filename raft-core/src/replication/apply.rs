@@ -134,14 +134,15 @@ impl Raft {
         };
 
         let Some(last) = entries.last() else { return };
-        self.apply.record_handed_out(last.id.index, bytes);
+        let last = last.id.index;
+        self.apply.record_handed_out(last, bytes);
         // Count the applied bytes, which decide when the next snapshot is due.
         if let Some(policy) = &self.config.snapshots {
-            self.snapshots
-                .count_applied_bytes(last.id.index, bytes, policy);
+            self.snapshots.count_applied_bytes(last, bytes, policy);
         }
 
         self.outbox.push(Effect::Apply(ApplyJob { entries }));
+        self.report_handed_out_proposals(last);
         if point.is_some() {
             self.take_snapshot();
         }

@@ -1,11 +1,9 @@
 //! The commit rule (paper §5.3, §5.4.2), and how followers learn the commit index.
 
-use crate::effect::{Effect, Outcome};
 use crate::membership::quorum;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, NodeId};
-use crate::util::dequeue_if::Dequeue;
 
 /// Whether this node is the leader, and a follower that was sent the whole log has not been
 /// sent the current commit index. See
@@ -60,7 +58,7 @@ impl Raft {
         let has_own_term = self.log.term_at(on_majority) == Some(self.term);
         if on_majority > self.commit && has_own_term {
             self.commit_to(on_majority);
-            self.report_outcomes();
+            self.record_committed_proposals();
             // A committed joint configuration can now be left.
             self.continue_membership_change();
         }
@@ -82,23 +80,5 @@ impl Raft {
         let before = core::mem::replace(&mut self.commit, commit);
         // Report newly committed memberships. Only these tell a node that it was removed.
         self.report_committed_memberships(before);
-    }
-
-    /// Reports the proposals that have been committed.
-    fn report_outcomes(&mut self) {
-        let commit = self.commit;
-        let Role::Leader(leadership) = &mut self.role else {
-            return;
-        };
-
-        // Proposals are in log order, so the committed ones come first.
-        while let Some(proposal) = leadership
-            .pending_proposals
-            .dequeue_if(|proposal| proposal.id.entry.index <= commit)
-        {
-            leadership.pending_proposal_bytes -= proposal.bytes;
-            let outcome = Outcome::Committed(proposal.id.entry);
-            self.outbox.push(Effect::Outcome(proposal.id, outcome));
-        }
     }
 }

@@ -6,6 +6,7 @@
 //! - `follower.rs`: handles `AppendEntries` and heartbeats.
 //! - `commit.rs`: the commit rule (paper §5.4.2).
 //! - `apply.rs`: hands committed entries to the state machine.
+//! - `outcomes.rs`: reports committed proposals after that.
 //! - `flush.rs`: batches the sending, writing and applying that a series of inputs has caused.
 
 pub(crate) mod apply;
@@ -13,4 +14,5 @@ pub(crate) mod commit;
 pub(crate) mod flush;
 pub(crate) mod follower;
 pub(crate) mod leader;
+pub(crate) mod outcomes;
 pub(crate) mod progress;

@@ -129,6 +129,7 @@ impl Raft {
             self.snapshots.being_installed = Some(snapshot.last);
             // Applying continues after the snapshot.
             self.apply.handed_out = snapshot.last.index;
+            self.report_skipped_proposals(snapshot.last.index);
             self.outbox.push(Effect::InstallSnapshot(snapshot));
         }
     }

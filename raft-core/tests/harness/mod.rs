@@ -115,6 +115,8 @@ pub struct Node {
     pub snapshot_work: VecDeque<SnapshotWork>,
     pub delays_snapshot_work: bool,
     pub applied: Vec<Entry>,
+    /// The proposed commands that have no outcome yet.
+    commands: BTreeSet<LogId>,
     /// The outcomes of proposals since the last start.
     pub outcomes: BTreeMap<LogId, Outcome>,
     pub reads: BTreeMap<u64, bool>,
@@ -263,6 +265,16 @@ impl Cluster {
         self.join(id, incarnation);
     }
 
+    /// A node loses its disk, and bootstraps a cluster with the same id as its only voter.
+    pub fn wipe_and_bootstrap(&mut self, id: u64, incarnation: u64) {
+        self.wipe(id, incarnation);
+        let config = self.config.clone();
+        let node = self.node(id);
+        let voters = Membership::of_voters([(node.member(), Bytes::new())]).unwrap();
+        node.raft = Some(Raft::bootstrap(config, node.identity(), voters).unwrap());
+        self.drain_effects(id);
+    }
+
     /// Starts a node from its disk.
     pub fn start(&mut self, id: u64) {
         let config = self.config.clone();
@@ -392,6 +404,7 @@ impl Cluster {
         let ids = self.raft(id).propose(batch)?;
         for proposal in ids.iter() {
             self.checker.record_proposal(id, proposal.entry);
+            self.node(id).commands.insert(proposal.entry);
         }
         self.drain_effects(id);
         Ok(ids.iter().map(|id| id.entry).collect())
@@ -619,6 +632,15 @@ impl Cluster {
                 Effect::FetchLog(job) => node.fetch(job),
                 Effect::Outcome(proposal, outcome) => {
                     self.checker.check_outcome(id, proposal.entry, outcome);
+                    let is_command = node.commands.remove(&proposal.entry);
+                    if is_command && outcome != Outcome::Unknown {
+                        let mut applied = node.applied.iter().rev();
+                        assert!(
+                            applied.any(|entry| entry.id == proposal.entry),
+                            "n{id} reports {} as committed before it applies it",
+                            proposal.entry
+                        );
+                    }
                     let earlier_outcome = node.outcomes.insert(proposal.entry, outcome);
                     assert!(
                         earlier_outcome.is_none(),
@@ -722,6 +744,7 @@ impl Node {
             snapshot_work: VecDeque::new(),
             delays_snapshot_work: false,
             applied: Vec::new(),
+            commands: BTreeSet::new(),
             outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
             events: Vec::new(),

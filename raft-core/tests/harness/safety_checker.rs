@@ -150,7 +150,7 @@ impl Checker {
         for entry in entries {
             let committed = self.committed.get(&entry.id.index);
             assert!(
-                committed.is_none_or(|committed| committed == entry),
+                self.allows_forks || committed.is_none_or(|committed| committed == entry),
                 "n{id} applies {} where {committed:?} is committed",
                 entry.id
             );
@@ -227,7 +227,10 @@ impl Checker {
                 "n{id} tells an outcome that is not so"
             );
         }
-        let open = self.open_proposals.iter().any(|&(node, _)| node == id);
+        // A committed command waits for the state machine, whoever leads.
+        let is_awaited = |at: LogId| status.applied < at.index && at.index <= status.commit;
+        let mut proposals = self.open_proposals.iter();
+        let open = proposals.any(|&(node, at)| node == id && !is_awaited(at));
         assert!(
             !open || status.role == RoleName::Leader,
             "n{id} does not lead, and owes outcomes"

@@ -97,6 +97,12 @@ impl Cluster {
         process.kill().await.unwrap();
     }
 
+    /// Kills a host, and deletes its data.
+    pub async fn wipe(&mut self, host: u64) {
+        self.kill(host).await;
+        std::fs::remove_dir_all(self.dir.path().join(host.to_string())).unwrap();
+    }
+
     pub fn isolate(&self, host: u64) {
         self.network.isolated.store(host, Relaxed);
     }

@@ -189,3 +189,20 @@ async fn a_thousand_groups_lose_no_acknowledged_write_under_faults() {
     let acknowledged: u64 = counters.iter().map(|counter| counter.acknowledged).sum();
     println!("none of {acknowledged} acknowledged writes was lost");
 }
+
+#[tokio::test]
+async fn repeated_create_does_not_bootstrap_a_group_again_on_a_wiped_host() {
+    let mut cluster = Cluster::new().await.unwrap();
+    let client = Client::new(&cluster.addresses);
+    (1..=3).for_each(|host| cluster.start(host));
+    client.create_groups(1).await.unwrap();
+    assert_eq!(client.increment(1).await.unwrap(), 1);
+
+    // Host 2 has bootstrapped group 1.
+    cluster.wipe(2).await;
+    cluster.start(2);
+    client.create_groups(1).await.unwrap();
+
+    assert_eq!(client.status(NodeId(2)).await.unwrap().replicas, 0);
+    assert_eq!(client.get(1).await.unwrap(), 1);
+}

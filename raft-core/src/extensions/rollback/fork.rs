@@ -13,7 +13,7 @@
 //! - `raft-core/src/replication/follower.rs::check_append` and
 //!   `raft-core/src/snapshot/install.rs::check_snapshot` call `contradicts_committed`. For a
 //!   contradiction, `raft-core/src/step.rs::on_inconsistent_envelope` calls `dispute_if_forked`.
-//! - `raft-core/src/step.rs::on_envelope` calls `stop_if_superseded`, for a sole voter.
+//! - `raft-core/src/step.rs::on_envelope` calls `check_envelope_for_fork`, for a sole voter.
 //! - `raft-core/src/step.rs::accept_leader` calls `reject_if_disputed`, and
 //!   `raft-core/src/step.rs::on_response` passes the reports of the members to
 //!   `record_member_history`.
@@ -38,6 +38,7 @@
 //! | from | event | to |
 //! | --- | --- | --- |
 //! | running | a sole voter hears of an election or a commit that it had no part in | `Forked` |
+//! | running | the first membership's sole voter gets an envelope for another incarnation | `Forked` |
 //! | running | proof from a member, not the sole voter, in the first membership | `Forked` |
 //! | `Undisputed` | any other proof | `Disputed` |
 //! | `Disputed` | any other proof, from another leader or term | a new `Disputed` |
@@ -66,6 +67,7 @@
 //!   entries and reports the conflict, but keeps running.
 //! - Two leaders have used the same term, so that different entries have the same index and term.
 //!   Only a comparison of the members' states shows that.
+//! - A wiped node has bootstrapped again, and has added voters before the old members reach it.
 //!
 //! Even with proof, a node does not stop if it knows at most two voters, and another member is
 //! silent or has a newer log. A sole voter ignores the last 64 nodes that it has removed.
@@ -98,20 +100,22 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::effect::Effect;
+use crate::error::Rejected;
 use crate::log::entries::Entries;
 use crate::membership::quorum::{self, Tally};
 use crate::message::{Envelope, LogReport, Message};
 use crate::raft::Raft;
 use crate::role::Role;
+use crate::step::check_fields;
 use crate::types::{Index, LogId, MemberId, NodeId, Term};
 
 /// Proof of split brain: the cluster has two different committed histories. See [`Effect::Forked`].
 #[doc(alias = "split_brain")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fork {
-    /// The leader of the other history.
+    /// The leader of the other history, or its member that has called a wiped node.
     pub leader: MemberId,
-    /// The term of the other history's leader.
+    /// The term of that node.
     pub term: Term,
     /// The last entry that this node has committed.
     pub committed: LogId,
@@ -121,7 +125,7 @@ impl fmt::Display for Fork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "node {} leads term {} with a history that contradicts what this node has committed up to entry {}",
+            "node {} in term {} has a history that contradicts what this node has committed up to entry {}",
             self.leader.node, self.term, self.committed.index
         )
     }
@@ -167,17 +171,49 @@ impl ForkState {
 /// started from a copy of its disk from before the cluster grew, and then knows none of the
 /// current members. The driver must have authenticated the sender as a node.
 pub fn check_for_fork(raft: &mut Raft, envelope: &Envelope) {
-    raft.step(|raft| {
-        if raft.check_envelope(envelope).is_ok() {
-            raft.stop_if_superseded(envelope);
-        }
-    });
+    // A rejected envelope proves nothing.
+    let _ = raft.step(|raft| raft.check_envelope_for_fork(envelope));
 }
 
 impl Raft {
+    /// Like [`Raft::check_envelope`], but stops a sole voter if the envelope proves a fork.
+    #[inline]
+    pub(crate) fn check_envelope_for_fork(&mut self, envelope: &Envelope) -> Result<(), Rejected> {
+        match self.check_envelope(envelope) {
+            Ok(()) => self.stop_if_superseded(envelope),
+            Err(Rejected::OtherIncarnation(_)) if self.has_bootstrapped_again(envelope) => {
+                self.stop_after_fork(self.fork_from_envelope(envelope));
+            }
+            Err(rejection) => return Err(rejection),
+        }
+        Ok(())
+    }
+
+    /// Whether an envelope for another incarnation of this node proves that this node is the sole
+    /// voter of a second cluster with the same id.
+    ///
+    /// The address alone is no proof: this node may have replaced that incarnation, and a stale or
+    /// removed member may have missed the change.
+    fn has_bootstrapped_again(&self, envelope: &Envelope) -> bool {
+        if !self.membership().is_only_voter(self.me()) || check_fields(envelope).is_err() {
+            return false;
+        }
+
+        // If this node has been the sole voter from the start, only it can have written a
+        // membership. So no member of its history knows the other incarnation.
+        let is_first = self.memberships.current_log_id().index <= Self::BOOTSTRAP_ENTRY.index;
+        (is_first && self.has_whole_log()) || self.is_superseded_by(envelope)
+    }
+
+    /// Whether this node can trust its membership. A node that receives its log again passes
+    /// through memberships that were replaced long ago.
+    fn has_whole_log(&self) -> bool {
+        !self.claim.is_active() && self.survey.allows_vote_for(self.log.last())
+    }
+
     /// Stops a sole voter if the envelope shows an election or a commit that it had no part in.
     #[inline]
-    pub(crate) fn stop_if_superseded(&mut self, envelope: &Envelope) {
+    fn stop_if_superseded(&mut self, envelope: &Envelope) {
         let membership = self.membership();
         if membership.is_only_voter(self.me()) && self.is_superseded_by(envelope) {
             self.stop_after_fork(self.fork_from_envelope(envelope));
@@ -193,9 +229,7 @@ impl Raft {
             _ => return false,
         };
 
-        // Trust the membership only if the log is complete. A node that receives its log again
-        // passes through memberships that were replaced long ago.
-        let has_whole_log = !self.claim.is_active() && self.survey.allows_vote_for(self.log.last());
+        let has_whole_log = self.has_whole_log();
         let membership = self.membership();
         let decides_alone = has_whole_log && self.memberships.current_log_id().index <= self.commit;
         // Assume no fork if the sender was removed, because then the sender's history is the

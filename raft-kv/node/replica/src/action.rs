@@ -365,6 +365,8 @@ pub struct NodeView {
     pub role: RoleName,
     /// The last entry that the node's state machine has applied.
     pub applied: Index,
+    /// The term of that entry.
+    pub applied_term: Term,
     /// Whether the node is the leader, or has heard from a leader within an election timeout.
     pub has_live_leader: bool,
 }

@@ -120,7 +120,8 @@ impl<P: Protocol> NodeControl<P> {
         self.node.lifecycle.exit()
     }
 
-    /// Waits until this node leads, without a time limit.
+    /// Waits until this node leads, and its state has all commands that earlier leaders have
+    /// acknowledged. There is no time limit.
     ///
     /// # Errors
     /// Returns the reason for the exit if the node stops before it becomes the leader.

@@ -163,6 +163,7 @@ mod tests {
             term: Term(1),
             role: RoleName::Leader,
             applied: Index(1),
+            applied_term: Term(1),
             has_live_leader: true,
         }
     }

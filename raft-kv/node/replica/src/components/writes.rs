@@ -1,5 +1,4 @@
-//! Proposes client commands, and tracks them until they are applied. A pending write is looked up
-//! by its proposal id at first, and by its log index once it is committed.
+//! Proposes client commands, and tracks them until they are applied.
 
 use std::collections::VecDeque;
 
@@ -34,26 +33,25 @@ impl<K: Ord + Copy, T> SortedQueue<K, T> {
 /// The pending client writes. The waiter of each write is returned exactly once.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingWrites<W> {
+    /// The writes that are not applied yet, whether they are committed or not.
     proposed: SortedQueue<ProposalId, W>,
-    /// The writes that are committed, but not applied yet. A new leader cannot undo them.
-    committed: SortedQueue<Index, (LogId, W)>,
 }
 
 impl<W> PendingWrites<W> {
     pub(crate) fn new() -> Self {
         Self {
             proposed: SortedQueue(VecDeque::new()),
-            committed: SortedQueue(VecDeque::new()),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.proposed.0.len() + self.committed.0.len()
+        self.proposed.0.len()
     }
 
     pub(crate) fn check_invariants(&self, applied: Index) {
-        if let Some((oldest, _)) = self.committed.0.front() {
-            assert!(*oldest > applied, "no write waits for an applied entry");
+        if let Some((oldest, _)) = self.proposed.0.front() {
+            let index = oldest.entry.index;
+            assert!(index > applied, "no write waits for an applied entry");
         }
     }
 
@@ -105,14 +103,11 @@ impl<W> PendingWrites<W> {
         }
     }
 
-    /// Fails the committed writes up to index `up_to` with an unknown outcome, without applying
-    /// them.
-    pub(crate) fn fail_committed_as_unknown(
-        &mut self,
-        up_to: Index,
-        out: &mut impl Outbox<WriteWaiter = W>,
-    ) {
-        for waiter in self.take_committed_waiters(up_to) {
+    /// Fails the writes up to index `up_to` with an unknown outcome, oldest first.
+    pub(crate) fn fail_up_to(&mut self, up_to: Index, out: &mut impl Outbox<WriteWaiter = W>) {
+        let writes = &mut self.proposed.0;
+        let count = writes.partition_point(|(id, _)| id.entry.index <= up_to);
+        for (_, waiter) in writes.drain(..count) {
             let reason = WriteFailure::Unknown;
             out.push(Action::WriteFailed { waiter, reason });
         }
@@ -137,51 +132,24 @@ impl<W> PendingWrites<W> {
         out: &mut impl Outbox<WriteWaiter = W>,
     ) {
         // A command that the node has proposed by itself has no waiter.
-        let Some(waiter) = self.proposed.remove(id) else {
-            return;
-        };
-
-        match outcome {
-            Outcome::Committed(at) => self.committed.push(at.index, (at, waiter)),
-            Outcome::Unknown => {
-                let reason = WriteFailure::Unknown;
-                out.push(Action::WriteFailed { waiter, reason });
-            }
+        if outcome == Outcome::Unknown
+            && let Some(waiter) = self.proposed.remove(id)
+        {
+            let reason = WriteFailure::Unknown;
+            out.push(Action::WriteFailed { waiter, reason });
         }
     }
 
     /// Removes and returns the waiter of the applied entry `at`, if this node has proposed the
     /// entry.
     pub(crate) fn take_applied_waiter(&mut self, at: LogId) -> Option<W> {
-        let (committed, waiter) = self.committed.remove(at.index)?;
-        assert!(
-            committed == at,
-            "{at} was applied, but {committed} was committed there"
-        );
-        Some(waiter)
+        self.proposed.remove(ProposalId { entry: at })
     }
 
-    /// Removes the committed writes up to index `up_to`, and returns their waiters.
-    fn take_committed_waiters(&mut self, up_to: Index) -> Vec<W> {
-        let committed = &mut self.committed.0;
-        let count = committed.partition_point(|(index, _)| *index <= up_to);
-        committed
-            .drain(..count)
-            .map(|(_, (_, waiter))| waiter)
-            .collect()
-    }
-
-    /// Fails all pending writes with an unknown outcome, oldest first, because the node stops.
+    /// Fails all pending writes with an unknown outcome: their commands may be in the log, and
+    /// another leader may commit them.
     pub(crate) fn fail_all(&mut self, out: &mut impl Outbox<WriteWaiter = W>) {
-        let committed = self.committed.0.drain(..).map(|(_, (_, waiter))| waiter);
-        let proposed = self.proposed.0.drain(..).map(|(_, waiter)| waiter);
-
-        for waiter in committed.chain(proposed) {
-            // Report an unknown outcome: the command may be in the log, and another leader may
-            // commit it.
-            let reason = WriteFailure::Unknown;
-            out.push(Action::WriteFailed { waiter, reason });
-        }
+        self.fail_up_to(Index(u64::MAX), out);
     }
 }
 
@@ -262,7 +230,7 @@ mod tests {
             }),
             Some(1)
         );
-        writes.fail_committed_as_unknown(before.plus(2), &mut out);
+        writes.fail_up_to(before.plus(2), &mut out);
         assert_eq!(take_action_summaries(&mut out), ["2 Unknown"]);
 
         writes.fail_all(&mut out);

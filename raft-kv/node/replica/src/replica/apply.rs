@@ -130,8 +130,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             // Without an output that can be trusted, report an unknown outcome. The client retries,
             // and gets the output from its session.
             (Payload::Command(_), _) => {
-                self.writes
-                    .fail_committed_as_unknown(at.index, &mut self.actions);
+                self.writes.fail_up_to(at.index, &mut self.actions);
             }
             (Payload::Membership(membership), Applied::NoOutput) => {
                 publish_committed_membership(at.index, membership, &mut self.actions);

@@ -224,9 +224,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             // retry with the next leader.
             Event::DiskStalled {
                 stepped_down: true, ..
-            } => self
-                .writes
-                .fail_committed_as_unknown(Index(u64::MAX), &mut self.actions),
+            } => self.writes.fail_all(&mut self.actions),
             Event::Removed { .. } => self.standing.record_removal(),
             Event::MembershipCommitted { .. } => self.pings.ping_soon(),
             // From now on, only the membership says where the other nodes are.

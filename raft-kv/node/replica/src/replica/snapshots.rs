@@ -162,8 +162,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         // This node never applies the commands that the snapshot covers, so their outcome is
         // unknown.
-        self.writes
-            .fail_committed_as_unknown(last.index, &mut self.actions);
+        self.writes.fail_up_to(last.index, &mut self.actions);
         self.reads.on_applied(&self.local, &mut self.actions);
 
         let result = self.local.core_mut().snapshot_installed(last);

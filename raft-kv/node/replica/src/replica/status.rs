@@ -27,6 +27,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             term: self.local.term(),
             role: self.local.role(),
             applied: self.local.applied,
+            applied_term: self.local.applied_term,
             has_live_leader: self
                 .local
                 .raft()

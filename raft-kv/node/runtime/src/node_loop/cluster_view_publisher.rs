@@ -21,7 +21,9 @@ impl ViewPublisher {
     pub(super) fn publish<B: Backend, W, R>(&self, replica: &Replica<B, W, R>) {
         let current = replica.view();
         let version = replica.cluster_version();
-        let is_leader = current.role == RoleName::Leader;
+        // The entries of earlier terms precede the leader's no-op, so the state has all
+        // acknowledged commands once an entry of this term is applied (paper §8).
+        let is_leader = current.role == RoleName::Leader && current.applied_term == current.term;
         let (leader, address) = replica.leader().unzip();
 
         self.view.send_if_modified(|view| {
