@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::config::RoleConfig;
-use crate::error::{CloseReason, SendError};
+use crate::error::{CloseError, CloseReason, SendError};
 use crate::frame::{Frame, HEADER_BYTES};
 use crate::handshake::Hello;
 use crate::link::{LastReceived, Link, Receiver, Sender};
@@ -145,10 +145,16 @@ impl Carrier {
         let carrier = self.clone();
         let task = tokio::spawn(async move {
             // After an error, the carrier has ended, and reports its reason to all channels.
-            if carrier.send_frames(id, &channel, opening).await.is_ok() {
-                carrier.remove_channel(id);
-                channel.end(CloseReason::Local);
+            if carrier.send_frames(id, &channel, opening).await.is_err() {
+                let reason = channel.receive_queue.close_reason();
+                return Err(CloseError {
+                    reason: reason.unwrap_or(CloseReason::Ended),
+                    unsent: Vec::new(),
+                });
             }
+            carrier.remove_channel(id);
+            channel.end(CloseReason::Local);
+            Ok(())
         });
 
         Link {

@@ -123,7 +123,8 @@ impl Client {
             debug!(%remote, %reason, "disconnected");
 
             guard.fail_requests(&reason);
-            task.linger().await;
+            // Each request has had its own error.
+            let _ = task.linger().await;
         });
 
         Ok(Client {

@@ -93,6 +93,8 @@ pub struct Connection {
     state: State,
     /// The result of a successful handshake. It is kept when the connection closes.
     negotiated: Option<NegotiatedSettings>,
+    /// Whether the other side is a [`Peer`](crate::Peer), which discards the frames that it receives.
+    pub(crate) is_other_side_send_only: bool,
     decoder: Decoder,
     encoder: Encoder,
     events: VecDeque<Event>,
@@ -129,12 +131,13 @@ enum State {
     Closed(CloseReason),
 }
 
-/// The protocol version and the frame size limit that the handshake has negotiated.
+/// The settings that follow from the handshake, and that outlast the open connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NegotiatedSettings {
     pub(crate) version: u16,
     /// The largest body that the other side accepts.
     pub(crate) send_bytes_max: u32,
+    pub(crate) stall_timeout: Duration,
 }
 
 /// The role and the timeouts of an open connection.
@@ -145,7 +148,6 @@ struct Open {
     serves_client: bool,
     silence_timeout: Duration,
     ping_interval: Duration,
-    stall_timeout: Duration,
 }
 
 impl Connection {
@@ -158,6 +160,18 @@ impl Connection {
         expected_node: Option<u64>,
         now: Duration,
     ) -> Connection {
+        Connection::dial_with(config, role, local, expected_node, false, now)
+    }
+
+    /// Like [`dial`](Self::dial), but can tell the acceptor that this side discards all frames.
+    pub(crate) fn dial_with(
+        config: Arc<NetworkConfig>,
+        role: Role,
+        local: &Local,
+        expected_node: Option<u64>,
+        is_send_only: bool,
+        now: Duration,
+    ) -> Connection {
         let ours = build_hello(config.role(role), role, local, expected_node);
         let state = State::AwaitingHelloResponse {
             our_hello: ours.clone(),
@@ -166,7 +180,7 @@ impl Connection {
         let mut connection = Connection::new(config, state, now);
 
         // The dialer sends its hello first. The acceptor responds only after `admit`.
-        connection.send_hello(&ours);
+        connection.send_hello(&ours, is_send_only);
         connection
     }
 
@@ -180,6 +194,7 @@ impl Connection {
             config,
             state,
             negotiated: None,
+            is_other_side_send_only: false,
             // Before the handshake, the other side may send only a hello.
             decoder: Decoder::new(HELLO_BYTES_MAX),
             encoder: Encoder::default(),
@@ -252,7 +267,7 @@ impl Connection {
                 // With unsent bytes, the stall timeout applies. Without any, the next ping is due.
                 let send_deadline = if self.encoder.unsent_bytes() > 0 {
                     self.last_send_progress_at
-                        .saturating_add(open.stall_timeout)
+                        .saturating_add(self.negotiated().stall_timeout)
                 } else {
                     self.ping_due_at(open)
                 };
@@ -345,14 +360,14 @@ impl Connection {
             self.is_reading && now >= self.last_received_at.saturating_add(open.silence_timeout);
         let stall_deadline = self
             .last_send_progress_at
-            .saturating_add(open.stall_timeout);
+            .saturating_add(self.negotiated().stall_timeout);
         let is_stalled = self.encoder.unsent_bytes() > 0 && now >= stall_deadline;
 
         if is_silent {
             let after = open.silence_timeout;
             self.close_with(CloseReason::Silence { after });
         } else if is_stalled {
-            let after = open.stall_timeout;
+            let after = self.negotiated().stall_timeout;
             self.close_with(CloseReason::Stalled { after });
         } else {
             self.ping_if_due(now);
@@ -421,7 +436,7 @@ impl Connection {
             Err(refusal) => return self.refuse(refusal),
         };
 
-        self.send_hello(&ours);
+        self.send_hello(&ours, false);
         self.become_open(&hello, version, now);
         // Frames may have arrived together with the hello.
         self.decode_frames(now);
@@ -491,10 +506,10 @@ impl Connection {
 
     // Internal.
 
-    fn send_hello(&mut self, hello: &Hello) {
+    fn send_hello(&mut self, hello: &Hello, is_send_only: bool) {
         self.encoder.push_preamble();
         self.encoder
-            .push_frame(KIND_HELLO, 0, &hello.encode().into());
+            .push_frame(KIND_HELLO, 0, &hello.encode(is_send_only).into());
     }
 
     fn become_open(&mut self, hello: &Hello, version: u16, now: Duration) {
@@ -506,6 +521,7 @@ impl Connection {
         self.negotiated = Some(NegotiatedSettings {
             version,
             send_bytes_max: limits.frame_bytes_max.min(hello.frame_bytes_max),
+            stall_timeout: limits.stall_timeout,
         });
         self.state = State::Open(Open {
             role: hello.role,
@@ -517,7 +533,6 @@ impl Connection {
                 .ping_interval
                 .min(hello.silence_timeout / 3)
                 .max(BUSY_PING_INTERVAL.min(limits.ping_interval / 10)),
-            stall_timeout: limits.stall_timeout,
         });
 
         self.last_received_at = now;
@@ -556,6 +571,7 @@ impl Connection {
                 }
             }
             (State::AwaitingHelloResponse { .. } | State::AwaitingHello { .. }, KIND_HELLO) => {
+                self.is_other_side_send_only = Hello::is_send_only(&frame.body);
                 match Hello::decode(frame.body) {
                     Ok(hello) => self.on_hello(hello, now),
                     Err(error) => self.close_with(error.into()),

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Buf;
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use tracing::{debug, warn};
 
 use crate::client::PendingRequests;
 use crate::connection::{Connection, Event};
-use crate::error::CloseReason;
+use crate::error::{CloseError, CloseReason};
 use crate::frame::Frame;
 use crate::handshake::{Hello, Role};
+use crate::linger::Linger;
 use crate::receive_queue::ReceiveQueue;
 use crate::send_queue::{QueuedFrame, SendQueue};
 use crate::transport::Stream;
@@ -32,12 +32,18 @@ const TRANSMIT_BYTES_MAX: usize = 256 * 1024;
 /// The maximum number of slices in a vectored write.
 const WRITE_SLICES_MAX: usize = 64;
 
-/// The timeout for each step of a graceful close: each write, the shutdown, and the wait for the
-/// other side's end of file.
-const LINGER_STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for each step of telling the other side why it is refused.
+const REFUSAL_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout for all steps of a graceful close together.
-const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for all these steps together.
+const REFUSAL_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A frame that was still queued when the connection was closed.
+struct LastFrame {
+    request_id: u64,
+    /// Where the frame ends in the bytes that are left to send.
+    end_offset: usize,
+}
 
 /// Where received frames go.
 pub(crate) enum FrameDestination {
@@ -55,6 +61,7 @@ pub(crate) struct ConnectionTask {
     pub(crate) time_origin: Instant,
     timer: Pin<Box<Sleep>>,
     outgoing_frames: Vec<QueuedFrame>,
+    last_frames: Vec<LastFrame>,
     received_frames: Vec<Frame>,
     /// The number of frames in the last batch, as an estimate for the next one.
     last_batch_len: usize,
@@ -78,6 +85,7 @@ impl ConnectionTask {
             // The timer fires at once. `poll_timer` then sets the real deadline.
             timer: Box::pin(sleep_until(time_origin)),
             outgoing_frames: Vec::new(),
+            last_frames: Vec::new(),
             received_frames: Vec::new(),
             last_batch_len: 0,
             is_send_postponed: false,
@@ -215,6 +223,12 @@ impl ConnectionTask {
                 // The queue of a peer outlives its connections, and the next one may have a lower
                 // limit.
                 warn!(kind = frame.kind, %error, "a frame was dropped");
+            }
+            if is_closed {
+                self.last_frames.push(LastFrame {
+                    request_id: frame.request_id,
+                    end_offset: self.connection.transmit_bytes(),
+                });
             }
         }
 
@@ -361,44 +375,43 @@ impl ConnectionTask {
         }
     }
 
-    /// Closes gracefully: waits until the other side has received the last frames. The task keeps
-    /// reading meanwhile, because closing a socket with unread bytes resets the connection, and the
-    /// last frames could be lost.
-    pub(crate) async fn linger(mut self) {
-        let is_other_side_reading = self
-            .connection
-            .close_reason()
-            .is_some_and(CloseReason::is_other_side_reading);
-        if !is_other_side_reading {
-            return;
-        }
+    /// Closes gracefully: waits until the other side has received the last frames.
+    ///
+    /// # Errors
+    /// The other side may lack frames that were taken from the send queue.
+    pub(crate) async fn linger(mut self) -> Result<(), CloseError> {
+        let reason = self.connection.close_reason().cloned();
+        let reason = reason.expect("only a closed connection lingers");
+        let chunks = self.connection.take_transmit(self.time_origin.elapsed());
 
-        if !matches!(
-            timeout(LINGER_TOTAL_TIMEOUT, self.drain_and_shut_down()).await,
-            Ok(Ok(()))
-        ) {
-            debug!("the other side did not take the last bytes");
-        }
-    }
-
-    /// Writes the remaining bytes, closes the writing half, and reads until the end of file.
-    async fn drain_and_shut_down(&mut self) -> io::Result<()> {
-        for mut chunk in self.connection.take_transmit(self.time_origin.elapsed()) {
-            // Much may be left to send, so each write has its own timeout.
-            while !chunk.is_empty() {
-                let written_bytes =
-                    timeout(LINGER_STEP_TIMEOUT, self.stream.write(&chunk)).await??;
-                chunk.advance(written_bytes);
+        let mut written_bytes = 0;
+        let result = match reason {
+            CloseReason::Local => {
+                let stall_timeout = self.connection.negotiated().stall_timeout;
+                let mut linger = Linger::new(self.stream, stall_timeout);
+                let result = linger.run(chunks).await;
+                written_bytes = linger.written_bytes;
+                result
             }
-        }
+            // The other side is refused or at fault, so it must not occupy a socket for long.
+            _ if reason.is_other_side_reading() => {
+                let mut linger = Linger::new(self.stream, REFUSAL_STALL_TIMEOUT);
+                let after = REFUSAL_TOTAL_TIMEOUT;
+                let result = timeout(after, linger.run(chunks)).await;
+                written_bytes = linger.written_bytes;
+                result.unwrap_or(Err(CloseReason::Stalled { after }))
+            }
+            // The other side has finished, and wants nothing more.
+            CloseReason::Remote(_) | CloseReason::Ended if chunks.is_empty() => Ok(()),
+            _ => Err(reason),
+        };
 
-        // The other side sees the end of file and closes its half, which ends the loop below.
-        timeout(LINGER_STEP_TIMEOUT, self.stream.shutdown()).await??;
-        let mut scratch = [0; 1024];
-        timeout(LINGER_STEP_TIMEOUT, async {
-            while self.stream.read(&mut scratch).await? > 0 {}
-            io::Result::Ok(())
+        result.map_err(|reason| {
+            debug!(%reason, "the other side did not take the last bytes");
+            let frames = self.last_frames.iter();
+            let unsent = frames.filter(|frame| frame.end_offset > written_bytes);
+            let unsent = unsent.map(|frame| frame.request_id).collect();
+            CloseError { reason, unsent }
         })
-        .await?
     }
 }

@@ -41,6 +41,8 @@ pub struct Dial {
     pub(crate) expected_node: Option<u64>,
     pub(crate) policy: Arc<dyn Policy>,
     pub(crate) transport: Arc<dyn Transport>,
+    /// Whether the connections belong to a `Peer`, which discards the frames that it receives.
+    pub(crate) is_send_only: bool,
     /// The runtime for handshakes. `None` means the caller's runtime.
     handshake_runtime: Option<Handle>,
 }
@@ -60,6 +62,7 @@ impl Dial {
             expected_node: None,
             policy: Arc::new(AdmitAll),
             transport: Arc::new(Plain),
+            is_send_only: false,
             handshake_runtime: None,
         }
     }
@@ -226,11 +229,12 @@ impl Dial {
             .map_err(|error| handshake_error(CloseReason::from_transport_error(&error)))?;
 
         let local = (self.local)();
-        let connection = Connection::dial(
+        let connection = Connection::dial_with(
             self.config.clone(),
             self.role,
             &local,
             self.expected_node,
+            self.is_send_only,
             start.elapsed(),
         );
         let mut task = ConnectionTask::new(stream, connection, start);

@@ -1,6 +1,7 @@
 //! The error types for connecting, listening, sending and requests, and the reasons for a close.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::config::NetworkConfigError;
@@ -303,6 +304,38 @@ pub enum SendError {
     /// The connection is closed.
     #[error("the connection is closed")]
     Closed,
+    /// The other side is a [`Peer`](crate::Peer), which only sends.
+    #[error("the other side is a `Peer`, which receives nothing; reply with a `Peer` of your own")]
+    OneWay,
+}
+
+/// A connection has ended, and the other side may lack its last frames.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the last frames may not have arrived, and {} were not sent: {reason}", unsent.len())]
+#[non_exhaustive]
+pub struct CloseError {
+    /// Why the frames could not be delivered, such as [`CloseReason::Stalled`].
+    pub reason: CloseReason,
+    /// The request ids of the frames that have certainly not arrived, oldest first. Earlier frames
+    /// may have been lost in the sockets' buffers.
+    pub unsent: Vec<u64>,
+}
+
+/// Some connections of an [`Inbox`](crate::Inbox) have not delivered their last replies.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", describe_connections(connections))]
+#[non_exhaustive]
+pub struct InboxCloseError {
+    /// The address of the other side and the error, for each of these connections.
+    pub connections: Vec<(SocketAddr, CloseError)>,
+}
+
+fn describe_connections(connections: &[(SocketAddr, CloseError)]) -> String {
+    let lines: Vec<String> = connections
+        .iter()
+        .map(|(remote, error)| format!("{remote}: {error}"))
+        .collect();
+    lines.join("; ")
 }
 
 /// Why a request has no response.

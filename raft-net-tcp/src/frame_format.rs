@@ -14,7 +14,7 @@
 //! 3. The dialer checks the response. If it rejects the connection, it sends CLOSE.
 //! 4. Both sides send frames at any time. A side that has sent nothing for a while sends PING.
 //! 5. The side that ends the connection sends CLOSE as the last frame and closes its writing half.
-//!    It continues reading until the other side has closed too, for at most one second. (Closing a
+//!    It continues reading until the other side has closed too, or until a timeout. (Closing a
 //!    socket with unread bytes would reset the connection, and the other side might never see the
 //!    CLOSE.)
 //!
@@ -87,7 +87,7 @@
 //! | 0 | 2 | oldest supported version of the caller's protocol |
 //! | 2 | 2 | newest version; not less than the oldest |
 //! | 4 | 1 | role: 1 peer, 2 peer for bulk data, 3 client |
-//! | 5 | 1 | flags: bit 0 = the expected node is given; the others are zero, and ignored |
+//! | 5 | 1 | flags: bit 0 = the expected node is given; bit 1 = the sender discards all frames of the caller; the others are zero, and ignored |
 //! | 6 | 2 | length of the application blob, *a*, at most 4096 |
 //! | 8 | 16 | cluster; all zero if not known yet |
 //! | 24 | 8 | node |

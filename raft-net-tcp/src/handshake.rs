@@ -24,7 +24,9 @@ const HELLO_FIXED_BYTES: usize = 68;
 /// this version ignores.
 pub(crate) const HELLO_BYTES_MAX: u32 = (HELLO_FIXED_BYTES + APPLICATION_BYTES_MAX + 512) as u32;
 
+const FLAGS_OFFSET: usize = 5;
 const FLAG_EXPECTS_NODE: u8 = 1;
+const FLAG_SEND_ONLY: u8 = 2;
 
 /// The purpose of a connection. Limits, timeouts and quotas depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -226,18 +228,28 @@ impl fmt::Debug for Hello {
 }
 
 impl Hello {
-    pub(crate) fn encode(&self) -> Bytes {
+    /// Whether an encoded hello says that its sender discards the frames that it receives.
+    pub(crate) fn is_send_only(body: &[u8]) -> bool {
+        body.get(FLAGS_OFFSET)
+            .is_some_and(|flags| flags & FLAG_SEND_ONLY != 0)
+    }
+
+    pub(crate) fn encode(&self, is_send_only: bool) -> Bytes {
+        let mut flags = 0;
+        if self.expected_node.is_some() {
+            flags |= FLAG_EXPECTS_NODE;
+        }
+        if is_send_only {
+            flags |= FLAG_SEND_ONLY;
+        }
+
         let application_bytes = self.application.len().min(APPLICATION_BYTES_MAX);
         let mut out = BytesMut::with_capacity(HELLO_FIXED_BYTES + application_bytes);
 
         out.put_u16_le(self.versions.min);
         out.put_u16_le(self.versions.max);
         out.put_u8(self.role.code());
-        out.put_u8(if self.expected_node.is_some() {
-            FLAG_EXPECTS_NODE
-        } else {
-            0
-        });
+        out.put_u8(flags);
         out.put_u16_le(u16::try_from(application_bytes).expect("at most 4096 bytes are kept"));
 
         out.put_slice(&self.identity.cluster);

@@ -4,6 +4,7 @@
 //! The frames of one connection stay in order. If the inbox is full, the connections are served in
 //! FIFO order, and the transport slows down their senders. No frame is dropped.
 
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,7 +13,7 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::error::SendError;
+use crate::error::{CloseError, InboxCloseError, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
 use crate::link::{Link, Sender};
@@ -50,7 +51,8 @@ const INBOX_FRAMES_MAX: usize = 256;
 #[must_use = "the inbox closes its connections as soon as it is dropped"]
 pub struct Inbox {
     frames: mpsc::Receiver<Incoming>,
-    accept_task: JoinHandle<()>,
+    /// The task that accepts connections. It returns the errors of closing them.
+    accept_task: JoinHandle<Vec<(SocketAddr, CloseError)>>,
 }
 
 /// A frame, and the connection on which it has arrived.
@@ -98,9 +100,18 @@ impl Inbox {
     /// later replies fail.
     ///
     /// It waits for each connection as [`Receiver::close`](crate::Receiver::close) does.
-    pub async fn close(mut self) {
+    ///
+    /// # Errors
+    /// Lists the connections whose other side may lack the last replies.
+    pub async fn close(mut self) -> Result<(), InboxCloseError> {
         self.frames.close();
-        let _ = (&mut self.accept_task).await;
+        // The task is gone only if its runtime is, and then no connection is left to wait for.
+        let connections = (&mut self.accept_task).await.unwrap_or_default();
+        if connections.is_empty() {
+            Ok(())
+        } else {
+            Err(InboxCloseError { connections })
+        }
     }
 }
 
@@ -131,7 +142,7 @@ impl Incoming {
     /// be too much memory, or for a stream of replies, wait in [`sender`](Self::sender) instead.
     ///
     /// # Errors
-    /// See [`SendError`], except [`SendError::Full`].
+    /// See [`SendError`], except [`SendError::Full`]. A [`Peer`](crate::Peer) cannot receive replies.
     pub fn reply(&self, kind: u8, body: impl Into<Body>) -> Result<(), SendError> {
         let queue = &self.sender().send_queue;
         queue.push_beyond_limits(kind, self.frame.request_id, body.into())
@@ -154,25 +165,38 @@ impl Incoming {
     }
 }
 
-async fn accept_loop(mut listener: Listener, inbox: mpsc::Sender<Incoming>) {
+async fn accept_loop(
+    mut listener: Listener,
+    inbox: mpsc::Sender<Incoming>,
+) -> Vec<(SocketAddr, CloseError)> {
     // Dropping the set ends its tasks, which closes their connections.
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
+            biased;
+            () = inbox.closed() => break,
+            // The set keeps an ended task until it is joined.
+            Some(_) = connections.join_next() => {}
             link = listener.accept() => {
                 connections.spawn(forward_frames(link, inbox.clone()));
             }
-            // The set keeps an ended task until it is joined.
-            Some(_) = connections.join_next() => {}
-            () = inbox.closed() => break,
         }
     }
 
     listener.close().await;
-    while connections.join_next().await.is_some() {}
+    let mut errors = Vec::new();
+    while let Some(joined) = connections.join_next().await {
+        if let Ok(Err(error)) = joined {
+            errors.push(error);
+        }
+    }
+    errors
 }
 
-async fn forward_frames(mut link: Link, inbox: mpsc::Sender<Incoming>) {
+async fn forward_frames(
+    mut link: Link,
+    inbox: mpsc::Sender<Incoming>,
+) -> Result<(), (SocketAddr, CloseError)> {
     let origin = Arc::new(Origin {
         hello: link.hello,
         security: link.security,
@@ -194,5 +218,6 @@ async fn forward_frames(mut link: Link, inbox: mpsc::Sender<Incoming>) {
         () = forward => {}
         () = inbox.closed() => {}
     }
-    link.receiver.close().await;
+    let result = link.receiver.close().await;
+    result.map_err(|error| (link.remote, error))
 }

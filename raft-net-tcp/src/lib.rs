@@ -10,6 +10,7 @@
 //! Some links on this page refer to these files in the repository:
 //!
 //! - `raft-core/durable-counter/README.md`
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(missing_debug_implementations)]
 
 pub mod advanced;
@@ -29,6 +30,7 @@ pub mod frame_format;
 mod handshake;
 mod handshake_scheduler;
 mod inbox;
+mod linger;
 mod link;
 mod listener;
 mod lock_and_waker;
@@ -49,7 +51,10 @@ mod tunnel;
 pub use client::Client;
 pub use config::{Backoff, NetworkConfig, NetworkConfigError, RoleConfig};
 pub use dial::Dial;
-pub use error::{BindError, CloseReason, ConnectError, NotSent, RequestError, SendError};
+pub use error::{
+    BindError, CloseError, CloseReason, ConnectError, InboxCloseError, NotSent, RequestError,
+    SendError,
+};
 pub use frame::{Body, Frame, HEADER_BYTES, KIND_MAX};
 pub use handshake::{
     APPLICATION_BYTES_MAX, AdmitAll, BadHello, Hello, Local, OtherProtocol, Policy,

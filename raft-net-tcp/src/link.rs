@@ -16,7 +16,7 @@ use tracing::debug;
 
 use crate::config::RoleConfig;
 use crate::connection_task::{ConnectionTask, FrameDestination};
-use crate::error::{CloseReason, SendError};
+use crate::error::{CloseError, CloseReason, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
 use crate::receive_queue::ReceiveQueue;
@@ -88,7 +88,8 @@ impl Sender {
         self.send_queue.close();
     }
 
-    /// Like [`close`](Self::close), but tells the other side why.
+    /// Like [`close`](Self::close), but tells the other side why. The other side has only one
+    /// second to make progress with the last frames.
     pub fn close_with(&self, refusal: Refusal) {
         self.send_queue.close_with(refusal);
     }
@@ -115,14 +116,14 @@ pub struct Receiver {
     /// Received frames that are buffered for the next calls of [`Receiver::recv`].
     buffered_frames: VecDeque<Frame>,
     /// The task of the connection. It ends when the socket is closed.
-    task: JoinHandle<()>,
+    task: JoinHandle<Result<(), CloseError>>,
 }
 
 impl Receiver {
     pub(crate) fn new(
         receive_queue: Arc<ReceiveQueue>,
         send_queue: Arc<SendQueue>,
-        task: JoinHandle<()>,
+        task: JoinHandle<Result<(), CloseError>>,
     ) -> Receiver {
         Receiver {
             receive_queue,
@@ -172,15 +173,33 @@ impl Receiver {
         self.receive_queue.close_reason()
     }
 
-    /// Closes the connection, as dropping does, and waits until the queued frames are sent. Call
-    /// this before the process exits, or they may be lost.
+    /// Closes the connection, as dropping does, and waits until the other side has read the queued
+    /// frames. Call this before the process exits, or they may be lost.
     ///
-    /// The other side may lose the last frames if it stops reading for a second, or needs longer
-    /// than that for the bytes in the sockets' buffers. If it reads slowly, the wait may be long,
-    /// so limit it with `tokio::time::timeout`.
-    pub async fn close(mut self) {
+    /// The wait ends if the other side makes no progress for [`RoleConfig::stall_timeout`]. Reading
+    /// the last bytes from the sockets' buffers counts as one step.
+    ///
+    /// # Errors
+    /// The other side may lack the last frames.
+    pub async fn close(mut self) -> Result<(), CloseError> {
         self.send_queue.close();
-        let _ = (&mut self.task).await;
+        let result = (&mut self.task).await;
+        if self.send_queue.is_unused() {
+            return Ok(());
+        }
+
+        // If the connection had already ended, its task has left frames in the queue.
+        let queued = self.send_queue.unsent_request_ids();
+        let mut error = match result {
+            Ok(Ok(())) if queued.is_empty() => return Ok(()),
+            Ok(Err(error)) => error,
+            Ok(Ok(())) | Err(_) => CloseError {
+                reason: self.close_reason().unwrap_or(CloseReason::Local),
+                unsent: Vec::new(),
+            },
+        };
+        error.unsent.extend(queued);
+        Err(error)
     }
 }
 
@@ -254,6 +273,9 @@ pub(crate) fn spawn(
     // The other side's frame size limit is known now. A larger frame fails when it is queued.
     let negotiated = task.connection().negotiated();
     send_queue.set_body_bytes_max(negotiated.send_bytes_max);
+    if task.connection().is_other_side_send_only {
+        send_queue.set_one_way();
+    }
 
     let version = negotiated.version;
     let identity = hello.identity;
@@ -281,10 +303,14 @@ pub(crate) fn spawn(
         // counts towards the limits until `replaced` is dropped.
         if !is_replaced {
             tokio::select! {
-                () = task.linger() => {}
+                result = task.linger() => return result,
                 () = replaced => {}
             }
         }
+        Err(CloseError {
+            reason: CloseReason::Replaced,
+            unsent: Vec::new(),
+        })
     });
 
     Link {

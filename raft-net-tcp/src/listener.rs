@@ -533,7 +533,7 @@ async fn exchange_hellos(
             acceptor.record_refusal(remote, &reason);
             // The handshake stays pending while the other side reads the reason, so that many
             // refused connections stay within the limit.
-            task.linger().await;
+            let _ = task.linger().await;
         }
     }
 }

@@ -111,12 +111,13 @@ impl Peer {
     /// Outside of a tokio runtime.
     pub fn spawn(
         address: impl Into<String>,
-        dial: Dial,
+        mut dial: Dial,
         overflow: Overflow,
         seed: u64,
     ) -> Result<Peer, NetworkConfigError> {
         // Validate now, because the background task could only fail on every attempt.
         dial.config.validate()?;
+        dial.is_send_only = true;
 
         let (address, address_receiver) = watch::channel(address.into());
         let mut bulk_dial = dial.clone();

@@ -46,6 +46,8 @@ struct SendQueueState {
     frames: VecDeque<QueuedFrame>,
     queued_bytes: usize,
     body_bytes_max: u32,
+    /// Whether the other side discards all frames.
+    is_one_way: bool,
     is_closed: bool,
     /// The reason to send to the other side, if the queue was closed with one.
     close_refusal: Option<Refusal>,
@@ -65,6 +67,7 @@ impl SendQueue {
                 queued_bytes: 0,
                 // This side's limit applies until the handshake reveals the other side's.
                 body_bytes_max: limits.frame_bytes_max,
+                is_one_way: false,
                 is_closed: false,
                 close_refusal: None,
                 dropped_frames: 0,
@@ -82,6 +85,11 @@ impl SendQueue {
     /// Sets the largest allowed body, once the handshake has negotiated it.
     pub(crate) fn set_body_bytes_max(&self, max: u32) {
         lock(&self.inner).body_bytes_max = max;
+    }
+
+    /// Rejects all frames, because the other side would discard them.
+    pub(crate) fn set_one_way(&self) {
+        lock(&self.inner).is_one_way = true;
     }
 
     pub(crate) fn push(&self, kind: u8, request_id: u64, body: Body) -> Result<(), SendError> {
@@ -258,6 +266,12 @@ impl SendQueue {
         lock(&self.inner).drained_bytes
     }
 
+    /// Whether no frame has been sent or waits to be sent.
+    pub(crate) fn is_unused(&self) -> bool {
+        let inner = lock(&self.inner);
+        inner.drained_bytes == 0 && inner.frames.is_empty()
+    }
+
     /// The request ids of the frames in the queue.
     pub(crate) fn unsent_request_ids(&self) -> Vec<u64> {
         lock(&self.inner)
@@ -294,6 +308,9 @@ impl SendQueueState {
     fn check_frame(&self, kind: u8, body_bytes: usize) -> Result<(), SendError> {
         if self.is_closed {
             return Err(SendError::Closed);
+        }
+        if self.is_one_way {
+            return Err(SendError::OneWay);
         }
         if kind > KIND_MAX {
             return Err(SendError::ReservedKind { kind });

@@ -9,6 +9,7 @@
 mod allocation;
 mod channels;
 mod client;
+mod close;
 mod common;
 mod frame_codec;
 mod inbox;

@@ -1,10 +1,10 @@
 //! One queue for the frames of all connections.
 
 use futures_util::future::{join, join_all};
-use raft_net_tcp::{Client, Inbox, Link, Role};
+use raft_net_tcp::{Client, Inbox, Link, Role, SendError};
 use tokio::runtime::Builder;
 
-use crate::common::{address, dial, listen, network_with_long_timeouts, with_timeout};
+use crate::common::{address, dial, listen, network_with_long_timeouts, spawn_peer, with_timeout};
 
 async fn inbox_with_clients(clients: usize) -> (Inbox, Vec<Link>) {
     let listener = listen(1, network_with_long_timeouts()).await;
@@ -138,9 +138,36 @@ fn replies_arrive_although_the_server_exits_after_closing_its_inbox() {
         let mut inbox = Inbox::new(listener);
         let requests = with_timeout(inbox.recv_many()).await;
         requests[0].reply(1, reply).unwrap();
-        with_timeout(inbox.close()).await;
+        with_timeout(inbox.close()).await.unwrap();
     });
     drop(server);
 
     assert_eq!(client.join().unwrap().unwrap().body, reply);
+}
+
+#[tokio::test]
+async fn reply_fails_for_a_peer_but_not_for_a_link_between_nodes() {
+    let listener = listen(1, network_with_long_timeouts()).await;
+    let address = address(&listener);
+    let mut inbox = Inbox::new(listener);
+
+    let mut link = dial(Role::Peer).connect(&address).await.unwrap();
+    link.sender.try_send(1, 1, "request").unwrap();
+    let requests = with_timeout(inbox.recv_many()).await;
+    requests[0].reply(2, "reply").unwrap();
+    let reply = with_timeout(link.receiver.recv()).await.unwrap();
+    assert_eq!(reply.body, "reply");
+    with_timeout(link.receiver.close()).await.unwrap();
+
+    let peer = spawn_peer(address, dial(Role::Peer));
+    peer.try_send(1, 1, "urgent").unwrap();
+    peer.try_send_bulk(1, 2, "bulk").unwrap();
+    let mut requests = Vec::new();
+    while requests.len() < 2 {
+        requests.extend(with_timeout(inbox.recv_many()).await);
+    }
+    for request in requests {
+        assert_eq!(request.reply(2, "reply"), Err(SendError::OneWay));
+        assert_eq!(request.sender().try_send(2, 1, ""), Err(SendError::OneWay));
+    }
 }

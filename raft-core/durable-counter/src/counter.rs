@@ -156,7 +156,9 @@ impl Node {
             }
         }
 
-        inbox.close().await;
+        if let Err(error) = inbox.close().await {
+            eprintln!("{error}");
+        }
         Ok(())
     }
 
