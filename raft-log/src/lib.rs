@@ -76,6 +76,7 @@
 //! - `docs/reference/guarantees.md`
 //! - `raft-core/durable-counter/README.md`
 //! - `raft-log/sim/README.md`
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(missing_debug_implementations)]
 
 pub mod advanced;

@@ -38,7 +38,7 @@ use crate::log::Log;
 use crate::prepare_segment::Space;
 use crate::reader::Reader;
 use crate::snapshot::{FinishedSnapshot, Snapshots};
-use queue::{BatchQueue, WriterTask};
+use queue::{BatchQueue, Compaction, WriterTask};
 
 /// A [`Batch`] that owns its data. Its operations take effect in the order of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -260,6 +260,13 @@ pub enum CloseError {
         /// The first batch that was not written.
         job: u64,
     },
+    /// All batches are durable and the log was closed cleanly, but there was no space for an
+    /// accepted compaction, or a later batch has ruled it out.
+    #[error("the log was closed cleanly, but could not be compacted up to record {up_to}")]
+    NotCompacted {
+        /// The index that was passed to [`Writer::compact`].
+        up_to: u64,
+    },
     /// The log has failed. See [`Completion::Failed`].
     #[error(transparent)]
     Failed(#[from] WriteError),
@@ -302,6 +309,7 @@ impl<F: Files> Writer<F> {
             options.queue_batches_max.max(1),
             options.queue_bytes_max,
             log.last_index(),
+            log.snapshot().map(|snapshot| snapshot.index),
         ));
 
         // Create the handles now, because the thread will own the log.
@@ -314,6 +322,8 @@ impl<F: Files> Writer<F> {
             callback: Box::new(callback),
             reported_space: Space::Ready,
             job_in_progress: None,
+            written_batches: 0,
+            compaction: None,
         };
 
         let thread = crate::threads::spawn_log_thread("raft-log-write", || worker.run())?;
@@ -344,11 +354,12 @@ impl<F: Files> Writer<F> {
         self.queue.push(batch, false)
     }
 
-    /// Calls [`Log::compact`] before any waiting batch is written, because on a full disk they wait
-    /// for the space that it frees. The records up to `up_to` must be durable. An index after the
-    /// end is ignored.
+    /// Calls [`Log::compact`] as soon as the submitted records and snapshot marks that it needs are
+    /// durable. It does not wait for other batches, which may need the space that it frees.
     ///
-    /// Returns `false` if the writer has stopped.
+    /// Returns `false`, and does nothing, if the writer has stopped, or if `up_to` is after the
+    /// last submitted snapshot mark or record.
+    #[must_use = "a compaction that is not accepted does not happen"]
     pub fn compact(&self, up_to: u64) -> bool {
         self.queue.request_compaction(up_to)
     }
@@ -377,8 +388,8 @@ impl<F: Files> Writer<F> {
     /// space on the disk.
     ///
     /// # Errors
-    /// [`CloseError::Full`] if some batches found no space; the log was closed cleanly.
-    /// [`CloseError::Failed`] if the log has failed or the thread has panicked.
+    /// [`CloseError::Full`] if some batches found no space; the log was closed cleanly. So it was
+    /// after [`CloseError::NotCompacted`]. [`CloseError::Failed`] if the log has failed or the thread has panicked.
     pub fn close(mut self) -> Result<(), CloseError> {
         self.queue.close();
         let thread = self
@@ -429,6 +440,9 @@ struct WriterThread<F: Files> {
     reported_space: Space,
     /// The job number of the first batch in the current commit.
     job_in_progress: Option<u64>,
+    written_batches: u64,
+    /// The requested compaction, until it is complete.
+    compaction: Option<Compaction>,
 }
 
 /// Closes the queue when the thread ends for any reason, so that no caller waits for it.
@@ -462,7 +476,13 @@ impl<F: Files> WriterThread<F> {
             .unwrap_or_else(|panic| Err(panic_to_error(&self.log.dir, panic.as_ref()).into()));
 
         match result {
-            Ok(()) => Ok(self.log.close()?),
+            Ok(()) => {
+                self.log.close()?;
+                match self.compaction {
+                    Some(Compaction { up_to, .. }) => Err(CloseError::NotCompacted { up_to }),
+                    None => Ok(()),
+                }
+            }
             Err(StopReason::Full { job, dir }) => {
                 tracing::warn!(
                     job,
@@ -507,6 +527,7 @@ impl<F: Files> WriterThread<F> {
 
             // Report a failure while preparing a segment now, and not with the next batch.
             self.log.check_poison()?;
+            self.continue_compaction()?;
             let space = self.log.space();
             self.report_space(space);
 
@@ -525,7 +546,7 @@ impl<F: Files> WriterThread<F> {
             match self.queue.take(&mut batches, bytes_max, timeout) {
                 WriterTask::Closed => return Ok(()),
                 WriterTask::Batches => self.write(&batches)?,
-                WriterTask::Compact(up_to) => self.compact(up_to)?,
+                WriterTask::Compact(request) => self.on_compaction_request(request)?,
                 WriterTask::RetireSegments => match advanced::retire_segments(&mut self.log) {
                     Ok(last) => (self.callback)(Completion::Retired { last }),
                     // A full disk must not stop the writer. The owner scrubs the log again later.
@@ -562,23 +583,50 @@ impl<F: Files> WriterThread<F> {
         Ok(())
     }
 
-    fn compact(&mut self, up_to: u64) -> Result<(), WriteError> {
+    fn on_compaction_request(&mut self, request: Compaction) -> Result<(), WriteError> {
+        self.compaction = Some(request.including(self.compaction));
+        if !self.continue_compaction()? {
+            // The caller may know that space was freed in another way.
+            self.log.retry_space();
+        }
+        Ok(())
+    }
+
+    /// Carries out as much of the requested compaction as the durable batches and the disk allow.
+    /// Returns whether it has removed records.
+    fn continue_compaction(&mut self) -> Result<bool, WriteError> {
+        let Some(request) = self.compaction else {
+            return Ok(false);
+        };
+        let limit = match self.log.snapshot() {
+            Some(snapshot) => snapshot.index,
+            None if self.written_batches >= request.after_batches => self.log.last_index(),
+            None => return Ok(false),
+        };
+
+        let up_to = request.up_to.min(limit);
+        let removes_records = up_to >= self.log.first_index();
         match self.log.compact(up_to) {
-            Err(WriteError::Invalid(error)) => tracing::warn!(%error, "compaction skipped"),
-            // Skip the compaction on a full disk. The caller repeats it after the next snapshot.
-            Err(WriteError::Full { .. }) | Ok(()) => {}
-            Err(error) => return Err(error),
+            Err(WriteError::Full { .. }) => return Ok(false),
+            result => result?,
         }
 
-        // Try again to prepare the next segment, because the compaction may have freed space.
-        self.log.retry_space();
-        Ok(())
+        if up_to == request.up_to {
+            self.compaction = None;
+        }
+        if removes_records {
+            // Try again to prepare the next segment, because the compaction may have freed space.
+            self.log.retry_space();
+        }
+        Ok(removes_records)
     }
 
     /// Commits a batch. While there is no space, waits for a compaction or for the next attempt.
     fn commit_waiting_for_space(&mut self, batch: &OwnedBatch) -> Result<(), StopReason> {
         let mut has_reported_full = false;
         loop {
+            // The batches before this one may have allowed a compaction that frees space.
+            self.continue_compaction()?;
             let dir = match self.commit(std::slice::from_ref(batch)) {
                 Err(WriteError::Full { dir, .. }) => dir,
                 result => return Ok(result?),
@@ -599,7 +647,7 @@ impl<F: Files> WriterThread<F> {
                 .queue
                 .wait_for_compaction(self.options.retry_full_after)
             {
-                WriterTask::Compact(up_to) => self.compact(up_to)?,
+                WriterTask::Compact(request) => self.on_compaction_request(request)?,
                 WriterTask::Closed => {
                     return Err(StopReason::Full {
                         job: batch.job,
@@ -640,6 +688,7 @@ impl<F: Files> WriterThread<F> {
 
         let commit_start = Instant::now();
         self.log.commit(&combined)?;
+        self.written_batches += batches.len() as u64;
         let commit = Commit {
             // Job numbers rise, so the last one covers all.
             job: batches.last().map_or(0, |batch| batch.job),

@@ -8,7 +8,9 @@ use crate::common::{
     assert_matches, durable_jobs, job, open, open_with, segment, spawn_writer, wait_for_watermark,
 };
 use crate::harness::segments_of;
-use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer, WriterOptions};
+use raft_log::writer::{
+    CloseError, Completion, OwnedBatch, SnapshotMark, SubmitError, Writer, WriterOptions,
+};
 use raft_log::{Log, Options, WriteError};
 use raft_log_sim::{Fault, Operation, SimDisk};
 
@@ -107,6 +109,77 @@ fn compaction_through_the_writer_survives_reopening() {
     writer.close().unwrap();
     let (_, recovery) = Log::open(dir.path(), options()).unwrap();
     assert_eq!((recovery.first_index, recovery.last_index), (8, 10));
+}
+
+/// Submits batches and compactions while the writer's thread is held in its callback, so that each
+/// compaction finds the batches before it unwritten. Returns the indexes that the log keeps.
+fn records_after(submit: impl FnOnce(&Writer<SimDisk>)) -> (u64, u64) {
+    let disk = SimDisk::new();
+    let (entered, is_held) = std::sync::mpsc::channel();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let hold = move |_| {
+        let _ = entered.send(());
+        let _ = released.recv();
+    };
+    let writer = Writer::spawn(open_with(&disk, options()), hold).unwrap();
+    writer.submit(batch(1, 1)).unwrap();
+    is_held.recv().unwrap();
+
+    submit(&writer);
+    drop(release);
+    writer.close().unwrap();
+    let log = open_with(&disk, options());
+    (log.first_index(), log.last_index())
+}
+
+fn submit_mark(writer: &Writer<SimDisk>, job: u64, index: u64) {
+    let file = writer.snapshots().save(index, 1, b"", b"state").unwrap();
+    let mut mark = OwnedBatch::default();
+    mark.job = job;
+    mark.snapshot = Some(SnapshotMark::Taken(file));
+    writer.submit(mark).unwrap();
+}
+
+#[test]
+fn accepted_compaction_waits_for_its_records_and_its_snapshot_mark() {
+    let without_snapshot = records_after(|writer| {
+        (2..=5).for_each(|job| writer.submit(batch(job, 1)).unwrap());
+        assert!(writer.compact(4));
+    });
+    assert_eq!(without_snapshot, (5, 5));
+
+    let with_snapshots = records_after(|writer| {
+        submit_mark(writer, 1, 1);
+        assert!(writer.compact(1));
+        (2..=5).for_each(|job| writer.submit(batch(job, 1)).unwrap());
+        submit_mark(writer, 5, 3);
+        assert!(writer.compact(3));
+    });
+    assert_eq!(with_snapshots, (4, 5));
+}
+
+#[test]
+fn compaction_does_not_overtake_a_truncation() {
+    let kept = records_after(|writer| {
+        let mut replacement = batch(1, 1);
+        replacement.truncate_from = Some(1);
+        replacement.records[0].term = 2;
+        writer.submit(replacement).unwrap();
+        assert!(writer.compact(1));
+    });
+    assert_eq!(kept, (2, 1));
+}
+
+#[test]
+fn impossible_compaction_is_rejected_and_does_not_cancel_an_accepted_one() {
+    let kept = records_after(|writer| {
+        assert!(!writer.compact(2), "it is after the last record");
+        writer.submit(batch(2, 1)).unwrap();
+        submit_mark(writer, 2, 1);
+        assert!(writer.compact(1));
+        assert!(!writer.compact(2), "it is after the snapshot");
+    });
+    assert_eq!(kept, (2, 2));
 }
 
 /// Two threads can submit their batches in the opposite order of their indexes.

@@ -219,7 +219,7 @@ impl BackgroundLog {
         *open -= commit.batches as usize;
         work.add(commit.batches * entries as u64, commit.took);
         if let Some(up_to) = self.compaction.due(commit.job) {
-            self.writer.compact(up_to);
+            assert!(self.writer.compact(up_to));
         }
         Ok(())
     }

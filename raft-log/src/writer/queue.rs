@@ -14,9 +14,14 @@ struct QueueState {
     /// may have replaced the log, until the next record.
     last_index: Option<u64>,
     last_job: u64,
-    /// The index of a requested compaction. A compaction overtakes all batches, because they may
-    /// need the space that it frees.
-    compact_up_to: Option<u64>,
+    /// The index of the newest snapshot after all accepted batches.
+    snapshot_index: Option<u64>,
+    accepted_batches: u64,
+    /// The value of `accepted_batches` after the last batch with a snapshot or a truncation.
+    batches_before_compaction: u64,
+    /// A requested compaction. The request overtakes all batches, because they may need the space
+    /// that it frees.
+    compaction: Option<Compaction>,
     /// Whether a call of `advanced::retire_segments` is requested.
     is_retire_requested: bool,
     /// Whether the last taken batch waits for space on the disk.
@@ -45,10 +50,28 @@ impl std::fmt::Debug for BatchQueue {
     }
 }
 
+/// An accepted request to compact the log.
+#[derive(Clone, Copy)]
+pub(crate) struct Compaction {
+    pub(crate) up_to: u64,
+    /// How many batches must be written before it is known which records may be removed.
+    pub(crate) after_batches: u64,
+}
+
+impl Compaction {
+    /// Combines two requests. A compaction to the highest index includes the other one.
+    pub(crate) fn including(mut self, earlier: Option<Compaction>) -> Compaction {
+        if let Some(earlier) = earlier {
+            self.up_to = self.up_to.max(earlier.up_to);
+        }
+        self
+    }
+}
+
 /// The next task of the writer's thread.
 pub(crate) enum WriterTask {
     Batches,
-    Compact(u64),
+    Compact(Compaction),
     RetireSegments,
     TimedOut,
     /// The queue is closed and empty.
@@ -56,10 +79,16 @@ pub(crate) enum WriterTask {
 }
 
 impl BatchQueue {
-    pub(crate) fn new(batches_max: usize, bytes_max: usize, last_index: u64) -> Self {
+    pub(crate) fn new(
+        batches_max: usize,
+        bytes_max: usize,
+        last_index: u64,
+        snapshot_index: Option<u64>,
+    ) -> Self {
         BatchQueue {
             state: Mutex::new(QueueState {
                 last_index: Some(last_index),
+                snapshot_index,
                 ..QueueState::default()
             }),
             work_added: Condvar::new(),
@@ -117,6 +146,14 @@ impl BatchQueue {
         state.last_job = batch.job;
         state.last_index = batch.records.last().map(|last| last.index).or(previous);
 
+        state.accepted_batches += 1;
+        if let Some(SnapshotMark::Taken(file) | SnapshotMark::Installed(file)) = &batch.snapshot {
+            state.snapshot_index = Some(file.id().index);
+        }
+        if batch.snapshot.is_some() || batch.truncate_from.is_some() {
+            state.batches_before_compaction = state.accepted_batches;
+        }
+
         state.bytes += bytes;
         state.batches.push_back(batch);
         self.wake_writer(state);
@@ -133,18 +170,22 @@ impl BatchQueue {
         }
     }
 
-    /// Requests a compaction. Returns `false` if the queue is closed.
+    /// Requests a compaction. Returns `false` if the queue is closed, or if the accepted batches do
+    /// not allow it.
     pub(crate) fn request_compaction(&self, up_to: u64) -> bool {
         let mut state = self.state();
-        // A compaction to the highest requested index includes all other requests.
-        state.compact_up_to = Some(
-            state
-                .compact_up_to
-                .map_or(up_to, |earlier| earlier.max(up_to)),
-        );
-        let closed = state.is_closed;
+        let limit = state.snapshot_index.or(state.last_index);
+        if state.is_closed || limit.is_none_or(|limit| up_to > limit) {
+            return false;
+        }
+
+        let compaction = Compaction {
+            up_to,
+            after_batches: state.batches_before_compaction,
+        };
+        state.compaction = Some(compaction.including(state.compaction));
         self.wake_writer(state);
-        !closed
+        true
     }
 
     /// Requests a call of `advanced::retire_segments`.
@@ -170,8 +211,8 @@ impl BatchQueue {
         };
 
         // A compaction goes before the batches, because they may need the space that it frees.
-        if let Some(up_to) = state.compact_up_to.take() {
-            return WriterTask::Compact(up_to);
+        if let Some(compaction) = state.compaction.take() {
+            return WriterTask::Compact(compaction);
         }
         if std::mem::take(&mut state.is_retire_requested) {
             return WriterTask::RetireSegments;
@@ -208,7 +249,7 @@ impl BatchQueue {
     pub(crate) fn wait_for_compaction(&self, timeout: Duration) -> WriterTask {
         match self.wait(Some(timeout), |_| false) {
             Ok(mut state) => state
-                .compact_up_to
+                .compaction
                 .take()
                 .map_or(WriterTask::Closed, WriterTask::Compact),
             Err(()) => WriterTask::TimedOut,
@@ -225,7 +266,7 @@ impl BatchQueue {
             // Set the flag under the lock, so a caller that adds work knows whether it must wake
             // the thread.
             state.is_writer_sleeping =
-                state.compact_up_to.is_none() && !state.is_closed && !ready(state);
+                state.compaction.is_none() && !state.is_closed && !ready(state);
             state.is_writer_sleeping
         };
 

@@ -131,7 +131,7 @@ async fn close_log_within(
         Ok(Ok(Ok(()))) => Exit::Stopped,
         // A full disk still allows a clean stop, because the entries that did not fit were never
         // acknowledged.
-        Ok(Ok(Err(error @ CloseError::Full { .. }))) => {
+        Ok(Ok(Err(error @ (CloseError::Full { .. } | CloseError::NotCompacted { .. })))) => {
             warn!(%error, "stopped on a full disk");
             Exit::Stopped
         }
