@@ -4,12 +4,14 @@
 //! A hash shows whether two replicas differ. It is the same on every platform. It does not
 //! protect against somebody who constructs collisions.
 
+mod omitted_fields;
 mod state_scan;
 #[cfg(test)]
 mod tests;
 mod type_shape;
 mod value;
 
+pub(crate) use omitted_fields::struct_with_omitted_field;
 pub use state_scan::{StateScan, StateScanResult, hash_of_snapshot};
 pub use type_shape::hash_type_in_build;
 pub(crate) use type_shape::{TypeShape, component_hashes};

@@ -7,6 +7,7 @@
 //! `flatten`. Any edit could hide there, so such a type has a different shape in each build of the
 //! application.
 
+use std::alloc::Layout;
 use std::any::{TypeId, type_name};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
@@ -108,11 +109,13 @@ pub(crate) fn component_hashes<T: DeserializeOwned>() -> Vec<u64> {
 }
 
 /// Traces the component of `T` at the end of a path. Returns `None` if it cannot be traced.
-fn trace_component<T: DeserializeOwned>(path: &[usize]) -> Option<TypeComponent> {
+pub(super) fn trace_component<T: DeserializeOwned>(path: &[usize]) -> Option<TypeComponent> {
     let tracer = Tracer {
         path,
         field_hash: 0,
         name: "",
+        wanted: Some(RustType::of::<T>()),
+        is_struct: false,
     };
     // Catch panics, because the application's `Deserialize` may panic on a placeholder value.
     match catch_unwind(|| T::deserialize(tracer).err()) {
@@ -182,15 +185,36 @@ impl de::Error for TraceStop {
 
 /// One node in the tree of a type: the type itself, or a field, variant or element in it.
 #[derive(Clone, Copy, Debug)]
-struct TypeComponent {
-    field_hash: u64,
+pub(super) struct TypeComponent {
+    pub(super) field_hash: u64,
     name: Name,
     kind: ComponentKind,
-    child_count: usize,
+    pub(super) child_count: usize,
     /// A hash or count of the children; 0 if adding a child would keep the hashes of all old
     /// values.
     fixed_children: u64,
-    visitor_type: Name,
+    pub(super) visitor_type: Name,
+    /// The type that the parent contains. Unknown inside a newtype.
+    pub(super) wanted: Option<RustType>,
+    /// The type that serde decodes, and from which the wanted one is made.
+    pub(super) decoded: RustType,
+    /// Whether the decoded type is a struct, with or without field names.
+    pub(super) is_struct: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RustType {
+    pub(super) name: Name,
+    pub(super) layout: Layout,
+}
+
+impl RustType {
+    fn of<T>() -> Self {
+        Self {
+            name: type_name::<T>(),
+            layout: Layout::new::<T>(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -225,10 +249,22 @@ struct Tracer<'a> {
     /// The hash that identifies the innermost field or variant on the path.
     field_hash: u64,
     name: Name,
+    wanted: Option<RustType>,
+    is_struct: bool,
 }
 
 impl<'a> Tracer<'a> {
-    fn describe_component<V>(self, kind: ComponentKind, child_count: usize) -> TypeComponent {
+    /// Decodes a field, a variant or an element with this tracer.
+    fn trace<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, TraceStop> {
+        let wanted = Some(RustType::of::<S::Value>());
+        seed.deserialize(Self { wanted, ..self })
+    }
+
+    fn describe_component<'de, V: Visitor<'de>>(
+        self,
+        kind: ComponentKind,
+        child_count: usize,
+    ) -> TypeComponent {
         TypeComponent {
             field_hash: self.field_hash,
             name: self.name,
@@ -236,16 +272,19 @@ impl<'a> Tracer<'a> {
             child_count,
             fixed_children: child_count as u64,
             visitor_type: type_name::<V>(),
+            wanted: self.wanted,
+            decoded: RustType::of::<V::Value>(),
+            is_struct: self.is_struct,
         }
     }
 
-    fn stop<V>(self, kind: ComponentKind, children: usize) -> TraceStop {
+    fn stop<'de, V: Visitor<'de>>(self, kind: ComponentKind, children: usize) -> TraceStop {
         TraceStop::Reached(self.describe_component::<V>(kind, children))
     }
 
     /// Enters the next child on the path, or stops at this component if the path has ended. `V` is
     /// the component's visitor.
-    fn enter_child<V>(
+    fn enter_child<'de, V: Visitor<'de>>(
         self,
         kind: ComponentKind,
         children: usize,
@@ -256,11 +295,15 @@ impl<'a> Tracer<'a> {
         Ok(TracedChild {
             position,
             name: "",
-            tracer: Self { path, ..self },
+            tracer: Self {
+                path,
+                is_struct: false,
+                ..self
+            },
         })
     }
 
-    fn enter_field_or_variant<V>(
+    fn enter_field_or_variant<'de, V: Visitor<'de>>(
         self,
         kind: ComponentKind,
         names: Names,
@@ -328,7 +371,9 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         _: Name,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
-        visitor.visit_newtype_struct(self.enter_child::<V>(ComponentKind::Newtype, 1)?.tracer)
+        let mut tracer = self.enter_child::<V>(ComponentKind::Newtype, 1)?.tracer;
+        tracer.wanted = None;
+        visitor.visit_newtype_struct(tracer)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TraceStop> {
@@ -349,11 +394,12 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
-        self,
+        mut self,
         _: Name,
         length: usize,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
+        self.is_struct = true;
         self.deserialize_tuple(length, visitor)
     }
 
@@ -367,11 +413,12 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
-        self,
+        mut self,
         _: Name,
         fields: Names,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
+        self.is_struct = true;
         visitor.visit_map(self.enter_field_or_variant::<V>(ComponentKind::Struct, fields)?)
     }
 
@@ -407,11 +454,11 @@ impl<'de> de::VariantAccess<'de> for Tracer<'_> {
     type Error = TraceStop;
 
     fn unit_variant(self) -> Result<(), TraceStop> {
-        Err(self.stop::<()>(ComponentKind::Unit, 0))
+        Err(self.stop::<de::IgnoredAny>(ComponentKind::Unit, 0))
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, TraceStop> {
-        seed.deserialize(self)
+        self.trace(seed)
     }
 
     fn tuple_variant<V: Visitor<'de>>(
@@ -427,7 +474,7 @@ impl<'de> de::VariantAccess<'de> for Tracer<'_> {
         fields: Names,
         visitor: V,
     ) -> Result<V::Value, TraceStop> {
-        self.deserialize_struct("", fields, visitor)
+        visitor.visit_map(self.enter_field_or_variant::<V>(ComponentKind::Struct, fields)?)
     }
 }
 
@@ -451,8 +498,7 @@ impl<'de> de::SeqAccess<'de> for TracedChild<'_> {
         }
         // Always fail after the traced element. If its type ignores the error, the list would
         // otherwise never end.
-        seed.deserialize(self.tracer)
-            .and(Err(TraceStop::Untraceable))
+        self.tracer.trace(seed).and(Err(TraceStop::Untraceable))
     }
 }
 
@@ -467,8 +513,7 @@ impl<'de> de::MapAccess<'de> for TracedChild<'_> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, TraceStop> {
-        seed.deserialize(self.tracer)
-            .and(Err(TraceStop::Untraceable))
+        self.tracer.trace(seed).and(Err(TraceStop::Untraceable))
     }
 
     fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
@@ -477,9 +522,9 @@ impl<'de> de::MapAccess<'de> for TracedChild<'_> {
         value: V,
     ) -> Result<Option<(K::Value, V::Value)>, TraceStop> {
         if self.position == 0 {
-            key.deserialize(self.tracer)?;
+            self.tracer.trace(key)?;
         } else {
-            value.deserialize(self.tracer)?;
+            self.tracer.trace(value)?;
         }
         Err(TraceStop::Untraceable)
     }

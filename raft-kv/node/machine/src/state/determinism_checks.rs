@@ -1,21 +1,27 @@
 //! Assertions with which applications test that a [`State`] is deterministic, and survives an
 //! upgrade.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::State;
 use super::encoding::{ValueKind, decode, encode};
 use super::machine::OldState;
-use crate::hash::{TypeShape, hash_value};
+use crate::hash::{TypeShape, hash_value, struct_with_omitted_field};
 
 /// Checks that two nodes would have the same state after these commands. Call it in a test, with
 /// commands that reach all code in [`State::apply`].
 ///
 /// It applies the commands to two copies of the state, and compares their outputs and their
 /// states after each command. One copy is encoded and decoded each time, like a node that restarts.
-/// So this finds clocks, random numbers, uses of the order of a `HashMap`, and fields with
-/// `#[serde(skip)]`.
+/// Then it repeats each command. So this finds clocks, random numbers, uses of the order of a
+/// `HashMap`, and data that `apply` needs but a snapshot omits.
+///
+/// It also fails for a struct in the state that has a field with `#[serde(skip)]`, even if only
+/// reads use that field, unless the field is so small that it fits into the struct's padding. To
+/// keep an index out of snapshots, rebuild it with `#[serde(from)]`.
 ///
 /// ```
 /// # use raft_node_machine::{State, assert_deterministic};
@@ -33,35 +39,83 @@ use crate::hash::{TypeShape, hash_value};
 /// Panics if the two copies diverge. The message names the command by its position, counted from 1.
 #[track_caller]
 pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Command>) {
-    let mut running = T::default();
-    let mut restarted = T::default();
-    let hash_state = divergence_hasher(ValueKind::State);
-    let hash_output = divergence_hasher(ValueKind::Output);
+    // Encode the commands, so that each copy of the state decodes its own, as each node does.
+    let encode_command = |command| to_bytes(ValueKind::Command, &command);
+    let commands: Vec<Vec<u8>> = commands.into_iter().map(encode_command).collect();
+    let mut copies = StateCopies::<T>::new();
 
-    for (command, number) in commands.into_iter().zip(1..) {
-        // Encode the command, so that each copy of the state decodes its own, as each node does.
-        let command = to_bytes(ValueKind::Command, &command);
-        let apply = |state: &mut T| {
-            let output = state.apply(from_bytes(ValueKind::Command, &command));
-            hash_output(&output)
+    for (command, number) in commands.iter().zip(1..) {
+        let output = copies.apply_to_running(command);
+        copies.compare(command, output, &format!("command {number}"));
+    }
+
+    // An index that a snapshot omits often matters only if a command finds its own earlier effect.
+    for (command, number) in commands.iter().zip(1..).flat_map(|command| [command; 2]) {
+        // The caller has not chosen this order, so its `apply` may not expect it.
+        let apply = AssertUnwindSafe(|| copies.apply_to_running(command));
+        let Ok(output) = catch_unwind(apply) else {
+            break;
         };
+        copies.compare(
+            command,
+            output,
+            &format!("a repetition of command {number}"),
+        );
+    }
 
-        let outputs = [apply(&mut running), apply(&mut restarted)];
+    if let Some(name) = struct_with_omitted_field::<T>() {
+        panic!(
+            "a snapshot omits a field of `{name}`, so a restarted node has lost it: remove `#[serde(skip)]`, or rebuild the field with `#[serde(from)]`"
+        );
+    }
+}
+
+/// The states of two nodes. One keeps running, and the other restarts after each command.
+struct StateCopies<T: State> {
+    running: T,
+    restarted: T,
+    hash_state: Hasher<T>,
+    hash_output: Hasher<T::Output>,
+}
+
+type Hasher<V> = Box<dyn Fn(&V) -> u64>;
+
+impl<T: State> StateCopies<T> {
+    fn new() -> Self {
+        Self {
+            running: T::default(),
+            restarted: T::default(),
+            hash_state: Box::new(divergence_hasher(ValueKind::State)),
+            hash_output: Box::new(divergence_hasher(ValueKind::Output)),
+        }
+    }
+
+    /// Returns the hash of the output.
+    fn apply_to_running(&mut self, command: &[u8]) -> u64 {
+        (self.hash_output)(&self.running.apply(from_bytes(ValueKind::Command, command)))
+    }
+
+    /// Applies the command to the restarted copy too, and compares both. `name` is for messages.
+    #[track_caller]
+    fn compare(&mut self, command: &[u8], running_output: u64, name: &str) {
+        let output = self
+            .restarted
+            .apply(from_bytes(ValueKind::Command, command));
         assert!(
-            outputs[0] == outputs[1],
-            "command {number} has different outputs on two nodes: `apply` must use only the state and the command, and the state must \
+            (self.hash_output)(&output) == running_output,
+            "{name} has different outputs on two nodes: `apply` must use only the state and the command, and the state must \
              not skip fields"
         );
-
-        let state = to_bytes(ValueKind::State, &running);
         assert!(
-            hash_state(&running) == hash_state(&restarted),
-            "two nodes have different states after command {number}: `apply` must not use the order of a HashMap, a clock or random numbers"
+            (self.hash_state)(&self.running) == (self.hash_state)(&self.restarted),
+            "two nodes have different states after {name}: `apply` must not use the order of a HashMap, a clock or random numbers, \
+             and the state must not skip fields"
         );
 
         // Only this copy passes through its encoding, so a field that the encoding loses makes the
         // copies differ.
-        restarted = from_bytes(ValueKind::State, &state);
+        let state = to_bytes(ValueKind::State, &self.running);
+        self.restarted = from_bytes(ValueKind::State, &state);
     }
 }
 
@@ -150,7 +204,7 @@ fn from_bytes<V: Serialize + DeserializeOwned>(kind: ValueKind, bytes: &[u8]) ->
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, HashMap};
+    use std::collections::{BTreeMap, BTreeSet, HashMap};
 
     use serde::Deserialize;
 
@@ -219,5 +273,106 @@ mod tests {
     #[should_panic(expected = "command 2 has different outputs")]
     fn assert_deterministic_detects_a_serde_skip_field() {
         assert_deterministic::<Forgetful>(words());
+    }
+
+    /// Implements a state whose `apply` calls its method `add`.
+    macro_rules! adds_words {
+        ($name:ident) => {
+            impl State for $name {
+                type Command = String;
+                type Output = bool;
+
+                fn apply(&mut self, word: String) -> bool {
+                    self.add(word)
+                }
+            }
+        };
+    }
+
+    /// Only reads would use the index.
+    #[derive(Default, Serialize, Deserialize)]
+    struct Indexed {
+        words: Vec<String>,
+        #[serde(skip)]
+        index: BTreeSet<String>,
+    }
+
+    impl Indexed {
+        fn add(&mut self, word: String) -> bool {
+            self.index.insert(word.clone());
+            self.words.push(word);
+            true
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "tests::Indexed`")]
+    fn assert_deterministic_detects_a_nested_skipped_field_that_apply_never_reads() {
+        #[derive(Default, Serialize, Deserialize)]
+        struct Shelves(BTreeMap<usize, Option<Box<Indexed>>>);
+        adds_words!(Shelves);
+
+        impl Shelves {
+            fn add(&mut self, word: String) -> bool {
+                let shelf = self.0.entry(word.len()).or_default();
+                shelf.get_or_insert_default().add(word)
+            }
+        }
+
+        assert_deterministic::<Shelves>(words());
+    }
+
+    #[test]
+    #[should_panic(expected = "a repetition of command 1 has different outputs")]
+    fn assert_deterministic_detects_an_unserialized_field_by_repeating_commands() {
+        #[derive(Default, Serialize, Deserialize)]
+        struct Unique {
+            #[serde(skip_serializing, default)]
+            seen: BTreeSet<String>,
+        }
+        adds_words!(Unique);
+
+        impl Unique {
+            fn add(&mut self, word: String) -> bool {
+                self.seen.insert(word)
+            }
+        }
+
+        assert_deterministic::<Unique>(words());
+    }
+
+    #[test]
+    fn assert_deterministic_accepts_a_rebuilt_index_and_padding() {
+        #[derive(Default, Serialize, Deserialize)]
+        #[serde(from = "Stored")]
+        struct Rebuilt {
+            shelf: Indexed,
+        }
+
+        #[derive(Deserialize)]
+        struct Stored {
+            shelf: Indexed,
+        }
+
+        impl From<Stored> for Rebuilt {
+            fn from(Stored { mut shelf }: Stored) -> Self {
+                shelf.index = shelf.words.iter().cloned().collect();
+                Self { shelf }
+            }
+        }
+
+        #[derive(Default, Serialize, Deserialize)]
+        #[repr(C, align(32))]
+        struct Padded(bool, Rebuilt, u8, std::time::Duration, Option<Box<Padded>>);
+        adds_words!(Padded);
+
+        impl Padded {
+            fn add(&mut self, word: String) -> bool {
+                let shelf = &mut self.1.shelf;
+                !shelf.index.contains(&word) && shelf.add(word)
+            }
+        }
+
+        assert_deterministic::<Padded>(words());
     }
 }
