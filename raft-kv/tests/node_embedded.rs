@@ -220,6 +220,8 @@ async fn the_change_stream_closes_when_the_node_is_removed() {
         .await
         .unwrap();
     with_timeout(async { while changes.next().await.is_some() {} }).await;
+    assert_eq!(changes.end_reason(), Some(raft_node::ChangesEnd::Excluded));
+    assert!(with_timeout(node(id).follow(|_| ())).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

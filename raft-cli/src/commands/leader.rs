@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use raft_kv_client::advanced;
 use raft_kv_client::api::ProblemKind;
-use raft_kv_client::raw::{Member, Overview};
+use raft_kv_client::raw::{Member, Overview, begin_leadership_transfer};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -46,7 +46,7 @@ pub(super) async fn leader(context: &mut Context, args: LeaderArgs) -> Outcome {
 
 /// Transfers leadership, and waits until the new leader says that it leads.
 async fn transfer_leadership(context: &mut Context, to: Option<u64>) -> Outcome {
-    let to = context.client().transfer_leadership(to).await?;
+    let to = begin_leadership_transfer(&context.client(), to).await?;
 
     loop {
         let overview = fetch_overview(context).await;

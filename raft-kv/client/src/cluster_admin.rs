@@ -61,7 +61,7 @@ impl Client {
     }
 
     /// Transfers leadership to the given member, or to the most suitable member. Returns the id of
-    /// that member, which becomes the leader a moment later.
+    /// that member when it leads.
     ///
     /// # Errors
     /// See [`AdminError`].

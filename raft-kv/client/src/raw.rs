@@ -77,6 +77,17 @@ pub async fn choose_cluster(client: &Client) -> Result<(), crate::Failure> {
     client.inner.choose_cluster().await
 }
 
+/// Like [`Client::transfer_leadership`], but returns when the transfer has begun.
+///
+/// # Errors
+/// See [`AdminError`].
+pub async fn begin_leadership_transfer(
+    client: &Client,
+    to: Option<u64>,
+) -> Result<u64, AdminError> {
+    client.inner.begin_leadership_transfer(to).await
+}
+
 /// The endpoints for another client of the same cluster: the given ones that are not known to lead
 /// elsewhere, and the other addresses that are connected.
 #[must_use]

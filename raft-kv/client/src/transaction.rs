@@ -14,6 +14,7 @@ use super::{Client, Lease};
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[must_use = "a false condition or a lost lock is no error; check `succeeded`"]
 pub struct Transacted {
     /// Whether all conditions were true, so that the first branch was executed.
     pub succeeded: bool,
@@ -90,8 +91,7 @@ impl Transaction {
         self.only_if(Condition::value(key, value))
     }
 
-    /// Requires that a lock is still held. A lost lock is no error: as with every condition, check
-    /// `succeeded` in the result.
+    /// Requires that a lock is still held.
     pub fn if_lock(self, lock: &Lock) -> Transaction {
         self.only_if(lock.condition())
     }

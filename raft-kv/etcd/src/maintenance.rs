@@ -357,7 +357,7 @@ pub(crate) async fn move_leader(
         return Ok(response);
     }
 
-    call.client.transfer_leadership(Some(target_id)).await?;
+    raw::begin_leadership_transfer(&call.client, Some(target_id)).await?;
     // Wait until the target leads, as etcd does. Our leader replies when the transfer begins.
     let transferred = async {
         loop {

@@ -43,6 +43,7 @@
 //! - `http`: the web UI, health checks and metrics on the port of a node.
 //! - `testing`: a cluster for your application's tests, in the module `testing`.
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(missing_debug_implementations)]
 
 #[cfg(any(feature = "memory", feature = "database"))]
@@ -76,7 +77,7 @@ pub use replicated::{Replicated, StateChanges};
 // Exports for a state machine with its own encoding.
 pub use bytes::Bytes;
 pub use raft_core::{Index, LogId, Term};
-pub use raft_node_machine::{AppliedCommand, ApplyError, StateMachine, StateSnapshot};
+pub use raft_node_machine::{AppliedCommand, ApplyError, ChangesEnd, StateMachine, StateSnapshot};
 pub use raft_node_protocol::release::Release;
 pub use raft_node_protocol::wire::Encoded;
 
@@ -134,12 +135,11 @@ struct Readme;
 /// The guide: from a first application through tests and upgrades to recovery.
 ///
 // These definitions replace the links of GUIDE.md, which lead to files in the repository.
-/// [README.md]: crate
-/// [README.md#replicate-a-database]: crate
-/// [docs/reference/guarantees.md]: #other-documents
+/// [custom transport]: crate::CustomTransport
+/// [state machine]: crate::StateMachine
+/// [docs/guide/databases.md]: #other-documents
 /// [docs/guide/databases.md#async-engines]: #other-documents
 /// [docs/guide/databases.md#import-and-disaster-recovery-after-quorum-loss]: #other-documents
-/// [docs/reference/guarantees.md#durability-and-data-corruption]: #other-documents
 /// [docs/operations/backups.md#restore-a-backup]: #other-documents
 /// [docs/operations/members.md]: #other-documents
 /// [docs/operations/monitoring.md]: #other-documents
@@ -159,7 +159,6 @@ struct Readme;
 ///
 /// Some links on this page refer to these files in the repository:
 ///
-/// - `docs/reference/guarantees.md`
 /// - `docs/guide/databases.md`
 /// - `docs/operations/backups.md`
 /// - `docs/operations/members.md`

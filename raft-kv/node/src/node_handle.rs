@@ -197,8 +197,11 @@ impl<M: StateMachine> NodeHandle<M> {
     /// that this node applies afterwards. Use it to react to changes, or keep a view of the state
     /// up to date.
     ///
+    /// During an outage, this call waits until the node reaches a quorum again. Only a handle from
+    /// [`timeout`](Self::timeout) limits that wait.
+    ///
     /// # Errors
-    /// See [`NodeError`].
+    /// The node has stopped, was removed or was outvoted, or the timeout has expired.
     ///
     /// # Panics
     /// If `inspect` panics. The node continues.

@@ -13,8 +13,8 @@ use raft_node_runtime::{AnyService, Handle};
 
 use crate::common_handle_methods::common_methods;
 use crate::{
-    Changes, Machine, NodeConfig, NodeControl, NodeError, NodeHandle, RequestError, StartError,
-    State, Summary, Term,
+    Changes, ChangesEnd, Machine, NodeConfig, NodeControl, NodeError, NodeHandle, RequestError,
+    StartError, State, Summary, Term,
 };
 
 /// A replicated state, on one of the nodes of its cluster. Clones refer to the same node, which
@@ -142,8 +142,11 @@ impl<T: State> Replicated<T> {
     /// Reads the state like [`read`](Self::read), and returns it with all commands that this node
     /// applies afterwards. Use it to react to changes, or keep a view of the state up to date.
     ///
+    /// During an outage, this call waits until the node reaches a quorum again. Only a handle from
+    /// [`timeout`](Self::timeout) limits that wait.
+    ///
     /// # Errors
-    /// See [`NodeError`].
+    /// The node has stopped, was removed or was outvoted, or the timeout has expired.
     ///
     /// # Panics
     /// If `inspect` panics. The node continues.
@@ -155,7 +158,7 @@ impl<T: State> Replicated<T> {
         let following = self.0.follow(move |machine| inspect(machine.state()));
         let (state, changes) = following.await?;
         let changes = StateChanges {
-            changes: Some(changes),
+            changes: Ok(changes),
             state_type: PhantomData,
         };
         Ok((state, changes))
@@ -196,13 +199,12 @@ impl<T: State> Replicated<T> {
 
 /// The commands that a node applies after [`Replicated::follow`], with their outputs.
 ///
-/// The stream ends if there may be a gap: the caller took too long for the last 256 commands, a
-/// snapshot has replaced the state, or the node has stopped or was removed. Then call `follow`
-/// again. If only the state matters, [`Replicated::wait_until`] is simpler.
+/// The stream never skips a command. It ends instead, and [`end_reason`](Self::end_reason) says why.
+/// If only the state matters, [`Replicated::wait_until`] is simpler.
 #[must_use = "it reports nothing unless it is kept and awaited"]
 pub struct StateChanges<T> {
-    /// The encoded commands and outputs. None once the stream has ended.
-    changes: Option<Changes>,
+    /// The encoded commands and outputs, until the stream has ended.
+    changes: Result<Changes, ChangesEnd>,
     state_type: PhantomData<fn(&T)>,
 }
 
@@ -212,15 +214,24 @@ impl<T: State> StateChanges<T> {
     pub async fn next(&mut self) -> Option<(T::Command, T::Output)> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
+
+    /// Why the stream has ended. `None` until it has returned its end.
+    #[must_use]
+    pub fn end_reason(&self) -> Option<ChangesEnd> {
+        self.changes.as_ref().err().copied()
+    }
 }
 
 impl<T: State> Stream for StateChanges<T> {
     type Item = (T::Command, T::Output);
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        while let Some(changes) = &mut self.changes
-            && let Some(change) = ready!(Pin::new(changes).poll_next(context))
-        {
+        while let Ok(changes) = &mut self.changes {
+            let Some(change) = ready!(Pin::new(&mut *changes).poll_next(context)) else {
+                self.changes = Err(changes.end_reason().expect("the stream has ended"));
+                break;
+            };
+
             // Skip the command that upgrades the cluster version. It has no output for the
             // application.
             let Some(command) = Machine::<T>::decode_command(&change.command) else {
@@ -228,11 +239,9 @@ impl<T: State> Stream for StateChanges<T> {
             };
             match Machine::<T>::decode_output(&change.output) {
                 Ok(output) => return Poll::Ready(Some((command, output))),
-                Err(_) => break,
+                Err(_) => self.changes = Err(ChangesEnd::UndecodableOutput),
             }
         }
-
-        self.changes = None;
         Poll::Ready(None)
     }
 }

@@ -13,6 +13,8 @@ mod copied_data_directory;
 #[cfg(feature = "database")]
 mod database;
 mod divergence;
+mod follow;
+mod leadership_and_joining;
 mod lifecycle;
 mod moved_cluster;
 mod one_port;

@@ -193,7 +193,7 @@ async fn a_multi_region_cluster_with_default_settings_serves_ten_thousand_tasks(
 /// An application can keep a view of the state, and read it while the cluster does not work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn follow_streams_changes_until_the_reader_lags_or_the_node_stops() {
+async fn follow_streams_changes_until_the_node_stops() {
     let mut cluster = Cluster::new(2);
     let mut nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
@@ -207,19 +207,14 @@ async fn follow_streams_changes_until_the_reader_lags_or_the_node_stops() {
         assert_eq!(nodes[0].apply(v1::deposit(1)).await, Ok(balance));
         assert_eq!(changes.next().await.unwrap().1, balance);
     }
-    // More changes than the node buffers for the application.
-    for balance in 11..=300 {
-        assert_eq!(nodes[0].apply(v1::deposit(1)).await, Ok(balance));
-    }
-    assert!(follower.read(|_| ()).await.is_ok());
-    assert!(changes.next().await.is_none());
-    assert!(changes.next().await.is_none());
+    assert_eq!(changes.end_reason(), None);
 
-    let (_, mut changes) = follower.follow(|_| ()).await.unwrap();
     cluster.stop(1).await;
-    assert_eq!(follower.read_local(|bank| bank.0["ann"]).await, Ok(300));
+    assert_eq!(follower.read_local(|bank| bank.0["ann"]).await, Ok(10));
     cluster.stop(2).await;
     assert!(changes.next().await.is_none());
+    assert!(changes.next().await.is_none());
+    assert_eq!(changes.end_reason(), Some(raft_node::ChangesEnd::Stopped));
 }
 
 /// A leader that dies has an unknown number of commands in progress. They are sent again, but

@@ -18,7 +18,7 @@ use super::machine::{Extension, RequestOutcome, Submission};
 /// a round in which no node has responded in time, because the network latency may be high.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the client asks all nodes again.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why an admin request failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

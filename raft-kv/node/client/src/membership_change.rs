@@ -4,8 +4,9 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use raft_node_protocol::{Admin, AdminReply, Protocol, RequestError};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use crate::admin::RETRY_DELAY;
 use crate::machine::Extension;
 use crate::{AdminError, Cause, Client, MemberInfo, member_infos};
 
@@ -152,12 +153,34 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Transfers leadership to a member, or to the most suitable one. Returns the id of that
-    /// member, which becomes the leader a moment later.
+    /// Transfers leadership to a member, or to the most suitable one. Returns the id of that member
+    /// when it leads.
+    ///
+    /// # Errors
+    /// See [`AdminError`]. The outcome is unknown if the member has not taken over in time.
+    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, AdminError<P::Error>> {
+        let deadline = self.deadline();
+        let client = self.until(deadline);
+        let to = client.begin_leadership_transfer(to).await?;
+
+        while client.overview().await.leader().map(|leader| leader.id) != Some(to) {
+            if Instant::now() + RETRY_DELAY >= deadline {
+                return Err(AdminError::Unknown(Cause::Deadline.into()));
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        Ok(to)
+    }
+
+    /// Like [`transfer_leadership`](Self::transfer_leadership), but returns when the transfer has
+    /// begun. It may still fail.
     ///
     /// # Errors
     /// See [`AdminError`].
-    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, AdminError<P::Error>> {
+    pub async fn begin_leadership_transfer(
+        &self,
+        to: Option<u64>,
+    ) -> Result<u64, AdminError<P::Error>> {
         // Reject the id 0, which in the request would let the leader choose the target.
         if to == Some(0) {
             let reason = "there is no node 0".to_owned();

@@ -25,8 +25,8 @@ pub mod wire_format;
 pub use hash::hash_of_snapshot;
 pub use hosted_machine::{AnyMachine, CommandValidator, HostedMachine};
 pub use sessions::{
-    AppliedCommand, EntryContent, EntryReply, SessionSettings, SessionTable, Sessions,
-    decode_entry_content,
+    AppliedCommand, ChangesEnd, EntryContent, EntryReply, SessionSettings, SessionTable, Sessions,
+    Subscriber, decode_entry_content,
 };
 pub use snapshot_verification::{read_while_writing, restore_exact, with_read_back};
 pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};

@@ -26,7 +26,7 @@ use crate::port::security::NodeSecurity;
 
 /// Controls a running node and its cluster: status, membership changes, leadership and shutdown.
 ///
-/// You can call every method on any node, because administrative requests are sent on to the
+/// You can call every method on any member, because administrative requests are sent on to the
 /// leader. They are retried until they succeed or time out, after 10 s by default.
 #[derive(Clone)]
 pub struct NodeControl<P: Protocol = Opaque> {
@@ -47,6 +47,8 @@ pub(crate) struct SharedNode<P: Protocol> {
     pub(crate) view: watch::Receiver<ClusterView>,
     /// A client of the cluster that this node belongs to.
     pub(crate) client: Client<P>,
+    /// Creates a client of the other nodes in `NodeConfig::cluster`, if it lists any.
+    pub(crate) connect_to_others: Box<dyn Fn() -> Option<Client<P>> + Send + Sync>,
 }
 
 impl<P: Protocol> fmt::Debug for NodeControl<P> {
@@ -226,6 +228,10 @@ impl<P: Protocol> NodeControl<P> {
     /// member that lost its disk, use the same id, and start the new node first. Returns all
     /// members.
     ///
+    /// A new node can add itself if its [`cluster`](crate::NodeConfig::cluster) lists a member.
+    /// Start it with `start_without_waiting`. If connections are authenticated, as with TLS and in
+    /// the test cluster, it has the permission only if it replaces a member with the same id.
+    ///
     /// # Errors
     /// See [`NodeError`]. The request is rejected if a member with this id still responds.
     pub async fn add_member(
@@ -276,12 +282,35 @@ impl<P: Protocol> NodeControl<P> {
         &self,
         change: MemberChange<NodeId>,
     ) -> Result<Members<NodeId>, NodeError<P::Error>> {
-        self.run_admin_request(self.client().change_members(change))
-            .await
+        let Some(client) = self.client_for_joining().await else {
+            return self
+                .run_admin_request(self.client().change_members(change))
+                .await;
+        };
+
+        match self.run_admin_request(client.change_members(change)).await {
+            // The members only close the connections of such a node, so its client times out.
+            Err(NodeError::NotApplied(reason)) if self.node.security.can_authenticate() => {
+                Err(NodeError::NotApplied(format!(
+                    "{reason}; a node whose id is not a member's has no permission, so make the change on a member"
+                )))
+            }
+            result => result,
+        }
+    }
+
+    /// Returns a client of the configured nodes, if this node belongs to no cluster yet. A member
+    /// never uses these addresses, where another cluster may run by now.
+    async fn client_for_joining(&self) -> Option<Client<P>> {
+        let status = self.client().status(&self.node.address).await.ok()?;
+        if !status.is_forming() {
+            return None;
+        }
+        Some((self.node.connect_to_others)()?.timeout(self.timeout))
     }
 
     /// Transfers leadership to the member `to`, or to the most suitable member if `to` is `None`.
-    /// Returns the id of the target, which becomes the leader shortly afterwards.
+    /// Returns the id of the target when it leads.
     ///
     /// # Errors
     /// See [`NodeError`].

@@ -35,7 +35,9 @@ const ENTRIES_PER_SNAPSHOT: u64 = 10;
 ///
 /// To start a node, pass the *application*: a function from the settings to a handle, such as
 /// `Replicated::<Bank>::start` or `|config| DatabaseHandle::start(config, open)`. Each start may
-/// use another one. The nodes take a snapshot every ten entries, and all waits end after a minute.
+/// use another one. The nodes take a snapshot every ten entries, and elect a leader sooner than by
+/// default. Requests have the same timeout as in production. The cluster's own waits end after a
+/// minute.
 ///
 /// # Panics
 /// Methods panic for an id that the cluster does not have.
@@ -121,7 +123,6 @@ impl Cluster {
             let members = (1..=size).map(|id| (id, address_of(NodeId(id))));
             let mut config = NodeConfig::new(id, cluster.path().join(id.to_string()), members);
             config.transport = Some(cluster.network.attach(NodeId(id)));
-            config.request_timeout = WAIT_TIMEOUT;
             config.election_timeout = Duration::from_millis(500);
             config.heartbeat = Duration::from_millis(50);
             config.segment_bytes = 1 << 20;

@@ -30,7 +30,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
-use raft_core::{Effect, Event, Index, Outcome, ProposalId};
+use raft_core::{Effect, Event, Outcome, ProposalId};
 
 use crate::components::apply_lag::ApplyLag;
 use crate::components::apply_queue::{ApplyQueue, ApplyTask};

@@ -52,6 +52,8 @@ pub struct Handle<S: Service> {
     channels: Arc<LoopChannels<S>>,
     /// The only term in which the commands of this handle may reach the log.
     leader_term: Option<Term>,
+    /// Whether the caller has chosen the timeout with [`timeout`](Self::timeout).
+    has_own_timeout: bool,
 }
 
 /// The channels that connect a node's handles with its node loop.
@@ -96,6 +98,8 @@ impl<S: Service> Handle<S> {
         }
 
         let timeout = config.request_timeout;
+        let mut others = config.cluster.clone();
+        others.remove(&config.id);
         let RunningNode {
             applied,
             inbox,
@@ -111,8 +115,14 @@ impl<S: Service> Handle<S> {
 
         // Give the client only this node's address. The node announces the addresses of the others.
         let client = clients
-            .connect(vec![clients.address.clone()], options)
+            .connect(vec![clients.address.clone()], options.clone())
             .expect("the address has a port");
+        let connector = clients.clone();
+        let connect_to_others = move || {
+            let endpoints = others.values().cloned().collect();
+            connector.connect(endpoints, options.clone()).ok()
+        };
+
         let local = inbox.local.clone();
         let notify_loop = move |step| {
             let _ = local.send(LocalEvent::Stop(step));
@@ -127,6 +137,7 @@ impl<S: Service> Handle<S> {
             files,
             view: clients.view.clone(),
             client,
+            connect_to_others: Box::new(connect_to_others),
         });
 
         let link = LoopChannels {
@@ -138,6 +149,7 @@ impl<S: Service> Handle<S> {
             control: NodeControl { node, timeout },
             channels: Arc::new(link),
             leader_term: None,
+            has_own_timeout: false,
         })
     }
 
@@ -151,6 +163,7 @@ impl<S: Service> Handle<S> {
     pub fn timeout(&self, timeout: Duration) -> Self {
         let mut handle = self.clone();
         handle.control.timeout = timeout;
+        handle.has_own_timeout = true;
         handle
     }
 
@@ -298,21 +311,27 @@ impl<S: Service> Handle<S> {
         let deadline = self.deadline();
         let condition_met = wait_until::wait_for_condition(&self.channels.applied, deadline, check);
 
-        let mut availability = self.channels.clients.availability.clone();
-        let excluded = async {
-            let excluded = availability.wait_for(|now| now.exclusion().is_some()).await;
-            excluded.map(|now| now.exclusion())
-        };
         let error: HandleError<S> = tokio::select! {
             biased;
             result = condition_met => return result,
             exit = self.control.ended() => NodeError::Stopped(exit),
-            Ok(Some(exclusion)) = excluded => {
-                NodeError::Rejected(RequestError::Invalid(format!("{exclusion}; ask another node")))
-            }
+            error = self.excluded() => error,
             () = sleep_until(deadline) => NodeError::ConditionNotMet(self.control.timeout),
         };
         Err(error.into())
+    }
+
+    /// Waits until the node is removed or outvoted, and returns the error for a waiting caller.
+    async fn excluded(&self) -> HandleError<S> {
+        let mut availability = self.channels.clients.availability.clone();
+        let excluded = availability.wait_for(|now| now.exclusion().is_some()).await;
+        let exclusion = excluded.ok().and_then(|now| now.exclusion());
+        match exclusion {
+            Some(exclusion) => NodeError::Rejected(RequestError::Invalid(format!(
+                "{exclusion}; ask another node"
+            ))),
+            None => NodeError::Stopped(self.control.ended().await),
+        }
     }
 
     /// Saves a backup of the state to a new file. It contains all commands that were acknowledged
@@ -360,7 +379,7 @@ impl<S: Service> Handle<S> {
 
 impl Handle<AnyService> {
     /// Like [`read`](Self::read), but also returns a stream of all commands that this node applies
-    /// afterwards.
+    /// afterwards. It waits through an outage, unless the caller has set a timeout.
     pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), NodeError>
     where
         T: Send + 'static,
@@ -371,7 +390,18 @@ impl Handle<AnyService> {
             let changes = Changes::new(backend.machine.subscribe(), availability);
             (inspect(backend), changes)
         };
-        self.read(inspect).await
+        let timeout = if self.has_own_timeout {
+            self.control.timeout
+        } else {
+            Duration::MAX
+        };
+
+        let node = self.timeout(timeout);
+        tokio::select! {
+            biased;
+            result = node.read(inspect) => result,
+            error = self.excluded() => Err(error),
+        }
     }
 }
 
@@ -381,6 +411,7 @@ impl<S: Service> Clone for Handle<S> {
             control: self.control.clone(),
             channels: self.channels.clone(),
             leader_term: self.leader_term,
+            has_own_timeout: self.has_own_timeout,
         }
     }
 }

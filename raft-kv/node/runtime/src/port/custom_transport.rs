@@ -18,9 +18,43 @@ const BACKLOG: usize = 128;
 /// [`NodeConfig::transport`](crate::NodeConfig::transport), and keep another clone to
 /// [`accept`](Self::accept) connections. Each node needs its own transport.
 ///
-/// Your application must authenticate the peer of both incoming and outgoing connections, and
-/// encrypt the streams if the network is not trusted. The node validates everything that it
-/// receives, and limits its connections.
+/// ```no_run
+/// # use raft_node_runtime::{CustomTransport, NodeConfig, Remote, Tunnel};
+/// use tokio::net::TcpStream;
+///
+/// /// Your code: connects, and makes sure that one of your nodes answers.
+/// async fn connect(address: &str) -> std::io::Result<TcpStream> { TcpStream::connect(address).await }
+///
+/// /// Returns the settings of node 1, and the transport for your server.
+/// fn configure() -> (NodeConfig, CustomTransport) {
+///     let transport = CustomTransport::new(|address| async move {
+///         Ok(Tunnel::new(connect(&address).await?, Remote::AnyNode))
+///     });
+///     let nodes = [(1, "a:443/bank"), (2, "b:443/bank"), (3, "c:443/bank")];
+///     let mut config = NodeConfig::new(1, "data", nodes);
+///     config.transport = Some(transport.clone());
+///     (config, transport)
+/// }
+///
+/// /// Your server calls this when a caller has proven that it is node 2.
+/// fn accept(transport: &CustomTransport, stream: TcpStream) {
+///     transport.accept(Tunnel::new(stream, Remote::Node(2)));
+/// }
+/// ```
+///
+/// - **Your application secures the streams.** It must authenticate both sides, and encrypt the
+///   traffic on an untrusted network. It must also limit unauthenticated connections, because a node
+///   stops if its process runs out of file descriptors. The node trusts the identity in each
+///   [`Tunnel`]: it gives full access to other nodes and to `Remote::User("admin")`, and rejects all
+///   other users. It validates everything that it receives, and limits its connections.
+/// - **The streams belong to your runtime.** Heartbeats wait while that runtime is blocked. If your
+///   handlers block, start the node and accept its connections in a separate runtime.
+/// - **You define the address format.** The node passes each member's address unchanged to the
+///   function that you gave to [`new`](Self::new).
+/// - **Several nodes can share a port**, each with a transport and an address of its own. Use
+///   different secrets or certificates for clusters that do not trust each other.
+/// - **The node serves no HTTP.** Serve health checks from your own server, by calling `is_live` and
+///   `status` on the node's handle.
 #[derive(Clone, Debug)]
 pub struct CustomTransport {
     tunnels: Tunnels,
