@@ -318,6 +318,7 @@
 //! [raft-core/README.md]: #other-documents
 //! [raft-core/durable-counter/README.md]: #other-documents
 //! [raft-core/multi-raft/README.md]: #other-documents
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(missing_debug_implementations)]
 #![no_std]
 #![forbid(unsafe_code)]

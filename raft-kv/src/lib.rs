@@ -17,6 +17,7 @@
 //! `raft-kv-client`. To replicate your own state instead of keys, use `raft-node`.
 //!
 //! [`backup`] creates a new cluster from a backup, and recovers the state of stopped nodes.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(missing_debug_implementations)]
 
 pub mod backup;

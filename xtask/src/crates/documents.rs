@@ -4,7 +4,7 @@ use std::path::{Component, Path};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Publication, read};
+use super::{Crate, PROGRAMS, Publication, read};
 use crate::cargo;
 use crate::ci::links::{definition, links};
 
@@ -24,7 +24,66 @@ pub(super) fn rewrite(publication: &Publication, file: &str) -> Result<Option<St
     } else {
         return Ok(None);
     };
-    Ok(Some(with_published_names(publication, text)))
+    let text = with_published_names(publication, text);
+    Ok(Some(with_published_prose(publication, file, &text)))
+}
+
+/// The README of a crate that has none in the repository, because users should not depend on it.
+pub(super) fn internal_readme(publication: &Publication, package: &Crate) -> String {
+    let Publication { url, commit, .. } = publication;
+    format!(
+        "# {}\n\nThis crate is internal, and has no stable API.\n\
+         [Choose one of the public crates]({url}/blob/{commit}/README.md#choose-a-layer) instead.\n",
+        publication.name_of(&package.name)
+    )
+}
+
+/// Gives the crates their published names in titles and sentences. Code keeps its names.
+fn with_published_prose(publication: &Publication, file: &str, text: &str) -> String {
+    let mut rewritten = String::new();
+    let mut is_code = false;
+
+    for line in text.lines() {
+        let trimmed = line.trim_start();
+        let prose = if file.ends_with(".md") {
+            Some(trimmed)
+        } else {
+            trimmed.strip_prefix("//!").or(trimmed.strip_prefix("///"))
+        };
+
+        match prose.map(str::trim_start) {
+            Some(prose) if prose.starts_with("```") => {
+                is_code = !is_code;
+                rewritten += line;
+            }
+            Some(prose) if !is_code => match prose.strip_prefix("# ") {
+                Some(title) if publication.has(title) => {
+                    rewritten += &line.replace(title, &publication.name_of(title));
+                }
+                _ => rewritten += &with_published_libraries(publication, line),
+            },
+            _ => rewritten += line,
+        }
+        rewritten.push('\n');
+    }
+    rewritten
+}
+
+/// Renames the libraries in a sentence. Programs, paths and names in backticks stay as they are.
+pub(super) fn with_published_libraries(publication: &Publication, sentence: &str) -> String {
+    let ends_word = |character: char| !character.is_alphanumeric() && !"-_/`".contains(character);
+    let mut rewritten = String::new();
+
+    for piece in sentence.split_inclusive(ends_word) {
+        let word = piece.trim_end_matches(ends_word);
+        let is_in_backticks = rewritten.matches('`').count() % 2 == 1;
+        if publication.has(word) && !PROGRAMS.contains(&word) && !is_in_backticks {
+            rewritten += &publication.name_of(piece);
+        } else {
+            rewritten += piece;
+        }
+    }
+    rewritten
 }
 
 /// Replaces Git dependencies, and commands that name a package or need a clone.
@@ -55,9 +114,10 @@ fn with_published_names(publication: &Publication, mut text: String) -> String {
             text = text.replace(&old, &new);
         }
     }
+    let programs = PROGRAMS.map(|name| publication.name_of(name)).join(" ");
     text.replace(GIT_COMMENT, "")
+        .replace("--git URL raft-kv raft-cli", &programs)
         .replace("raft-cli` in a clone.", "raft-cli`.")
-        .replace("# in a clone; ", "# ")
 }
 
 fn with_absolute_links(publication: &Publication, file: &str, text: &str) -> Result<String> {
@@ -131,7 +191,6 @@ fn resolve(publication: &Publication, file: &str, link: &str) -> Result<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crates::Crate;
 
     fn publication() -> Publication {
         Publication {
@@ -165,6 +224,24 @@ mod tests {
             "//! [SECURITY.md]: https://a/b/c/blob/123/SECURITY.md\n"
         );
         assert!(rewrite("missing.md").is_err());
+    }
+
+    #[test]
+    fn titles_and_sentences_name_the_published_crates_but_code_and_paths_do_not() {
+        let unchanged = "`raft-log`, `-p raft-log x`, raft-log/src\n```\nraft-log\n```\n";
+        let text = format!("# raft-log\n[raft-log](a/raft-log) is raft-log's.\n{unchanged}");
+        assert_eq!(
+            with_published_prose(&publication(), "README.md", &text),
+            format!(
+                "# acme-raft-log\n[acme-raft-log](a/raft-log) is acme-raft-log's.\n{unchanged}"
+            )
+        );
+
+        let source = "//! Uses raft-log.\nlet thread = \"raft-log\";\n";
+        assert_eq!(
+            with_published_prose(&publication(), "lib.rs", source),
+            "//! Uses acme-raft-log.\nlet thread = \"raft-log\";\n"
+        );
     }
 
     #[test]

@@ -65,7 +65,7 @@ pub(super) fn test(publication: &Publication) -> Result<()> {
     let application = registry.project("application", &dependencies, "main.rs", example)?;
     registry.cargo(&application, &["build"])?;
 
-    for binary in ["raft-kv", "raft-cli"] {
+    for binary in super::PROGRAMS {
         println!("   `cargo install` gives {binary}");
         let install = [
             "install",

@@ -3,7 +3,8 @@
 use anyhow::{Context, Result};
 use toml::{Table, Value, toml};
 
-use super::{ChangedFiles, Crate, Publication, read};
+use super::documents::with_published_libraries;
+use super::{ChangedFiles, Crate, PROGRAMS, Publication, read};
 use crate::cargo;
 
 pub(super) fn rewrite_all(publication: &Publication) -> Result<ChangedFiles> {
@@ -23,7 +24,7 @@ pub(super) fn rewrite_all(publication: &Publication) -> Result<ChangedFiles> {
         rewrite_package(publication, package, &mut manifest);
 
         // `cargo install` takes the profile from the package, and must build what we have tested.
-        if ["raft-kv", "raft-cli"].contains(&package.name.as_str()) {
+        if PROGRAMS.contains(&package.name.as_str()) {
             table(&mut manifest, "profile").insert("release".into(), release.clone());
         }
         changed.insert(file, manifest.to_string());
@@ -60,6 +61,10 @@ fn rewrite_package(publication: &Publication, package: &Crate, manifest: &mut Ta
         repository.workspace = true
         exclude = ["/tests", "/spec"]
     });
+
+    if let Some(Value::String(description)) = table(manifest, "package").get_mut("description") {
+        *description = with_published_libraries(publication, description);
+    }
 
     // Cargo would name these targets after the package.
     let source = cargo::workspace_root().join(&package.folder).join("src");

@@ -26,6 +26,9 @@ const TARGET_DIR: &str = "target/crates";
 /// A package contains only the files in its own folder, so each has a copy of these licences.
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 
+/// The packages whose binaries keep these names.
+const PROGRAMS: [&str; 2] = ["raft-kv", "raft-cli"];
+
 /// crates.io allows 64 characters in a name, and our longest has 20.
 const PREFIX_CHARACTERS_MAX: usize = 32;
 
@@ -202,7 +205,16 @@ fn write_copy(publication: &Publication) -> Result<()> {
     let copy = root.join(COPY);
     remove_folder(&copy)?;
     remove_folder(&packages_folder())?;
-    mutants::copy_source(&root, &copy, changed)
+    mutants::copy_source(&root, &copy, changed)?;
+
+    for package in &publication.crates {
+        let readme = copy.join(&package.folder).join("README.md");
+        if !readme.exists() {
+            fs::write(&readme, documents::internal_readme(publication, package))
+                .with_context(|| format!("cannot write {}", readme.display()))?;
+        }
+    }
+    Ok(())
 }
 
 /// The changed files of the copy, by their paths in the repository.
