@@ -57,7 +57,7 @@ async fn the_reloading_config_example_follows_changes_of_its_settings() {
         .transaction()
         .then_put("c/b", "3")
         .then_delete(KeyRange::Key("c/a".into()));
-    changed.await.unwrap();
+    assert!(changed.await.unwrap().succeeded);
     becomes(&[("c/b", "3")]).await;
     drop(settings);
     with_timeout(following).await.unwrap().unwrap();

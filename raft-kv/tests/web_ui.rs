@@ -30,7 +30,7 @@ impl Store {
             for key in keys {
                 transaction = transaction.then_put(key.clone(), "v");
             }
-            transaction.await.unwrap();
+            assert!(transaction.await.unwrap().succeeded);
         }
 
         Self {

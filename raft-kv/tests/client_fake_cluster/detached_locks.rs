@@ -128,7 +128,7 @@ async fn only_the_lease_of_a_lock_ends_when_it_is_dropped() {
     let transaction = client
         .transaction()
         .then_put_with_lease_id("transaction", "", lease.id());
-    transaction.await.unwrap();
+    assert!(transaction.await.unwrap().succeeded);
     drop(lease);
 
     let lease = grant().await.unwrap();
