@@ -48,7 +48,7 @@ pub(crate) fn put_numbered_keys(env: &TestEnv, count: usize, value_bytes: usize)
                 ..Transaction::default()
             }));
         }
-        env.runtime.block_on(transaction.send()).unwrap();
+        assert!(env.runtime.block_on(transaction.send()).unwrap().succeeded);
     }
     current_revision(env)
 }
