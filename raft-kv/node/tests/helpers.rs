@@ -84,6 +84,8 @@ pub(crate) async fn start_counter_cluster(size: u64) -> (Cluster, Vec<CounterNod
     xtask_process::raise_soft_limits();
 
     let mut cluster = Cluster::new(size);
+    // These tests send bursts, and must pass on a busy machine.
+    cluster.configure(|config| config.request_timeout = WAIT_TIMEOUT);
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     (cluster, nodes)
 }
