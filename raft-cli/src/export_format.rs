@@ -44,10 +44,9 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqA
 use serde_json::Value;
 
 use crate::arg_parsers::{format_lease_id, parse_lease_id};
-use crate::failure::{Exit, Failure, Outcome};
+use crate::failure::{Exit, Failure, Outcome, read_failure};
 use crate::foreign_exports::{self, CONSUL_FIELDS, ETCD_FIELDS};
-use crate::import_directory::IgnoredKeys;
-use crate::input_files::read_failure;
+use crate::ignored_keys::IgnoredKeys;
 use crate::json_errors;
 use crate::output::{DisplayKey, bytes_json, print_note};
 
@@ -96,7 +95,7 @@ pub(crate) struct Coverage {
     pub(crate) prefixes: Vec<Bytes>,
     /// Whether the input has a list of keys, as from `range`, that does not say what was selected.
     pub(crate) has_list_of_unknown_range: bool,
-    /// The keys that a directory leaves open.
+    /// The keys of a directory whose files Git ignores.
     pub(crate) ignored: IgnoredKeys,
 }
 

@@ -9,7 +9,7 @@
 //! at any secret of the machine. So is an empty directory: Git has none, so the checkout is
 //! incomplete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -23,27 +23,12 @@ use raft_kv_command_line::text_file;
 use crate::arg_parsers::check_prefix_ends_with_separator;
 use crate::export_format::Record;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::ignored_keys::IgnoredKeys;
 use crate::import_source::Source;
 use crate::output::{DisplayKey, print_note};
 
 /// The most bytes that a text of one line loses: a byte order mark and CRLF.
 const LINE_FRAME_BYTES_MAX: u64 = 5;
-
-/// The keys that the files and directories would have if Git did not ignore them.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct IgnoredKeys(BTreeSet<Vec<u8>>);
-
-impl IgnoredKeys {
-    /// Whether `key` belongs to an ignored file, or lies in an ignored directory.
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        let mut path = Vec::new();
-        // The key of a directory ends with a slash.
-        key.split_inclusive(|byte| *byte == b'/').any(|name| {
-            path.extend(name);
-            self.0.contains(&path)
-        })
-    }
-}
 
 /// Passes a record for each file to `accept`, in the order of the keys.
 pub(crate) fn read(

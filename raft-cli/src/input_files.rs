@@ -2,7 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{self, ErrorKind, IsTerminal, Read};
+use std::io::{self, IsTerminal, Read};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use raft_kv_api::VALUE_BYTES_MAX;
 use raft_kv_command_line::text_file;
 
 use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use crate::failure::{Failure, read_failure};
 use crate::output::print_note;
 use crate::system;
 
@@ -87,14 +87,4 @@ fn read_with<T>(
     // `--timeout` applies to the cluster, not to the process that writes the input.
     context.restart_deadline();
     content
-}
-
-/// Creates the failure for an error of [`text_file`], or of the input that messages call `name`.
-pub(crate) fn read_failure(name: &str, error: &io::Error) -> Failure {
-    let exit = match error.kind() {
-        ErrorKind::FileTooLarge => Exit::Rejected,
-        ErrorKind::InvalidData => Exit::Usage,
-        _ => Exit::Other,
-    };
-    Failure::new(exit, format!("cannot read {name}: {error}"))
 }

@@ -31,6 +31,7 @@ mod endpoints;
 mod export_format;
 mod failure;
 mod foreign_exports;
+mod ignored_keys;
 mod import_directory;
 mod import_source;
 mod input_files;

@@ -3,6 +3,7 @@
 mod client_errors;
 mod conditions;
 mod unavailable;
+mod unreadable_input;
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -14,6 +15,7 @@ pub(crate) use self::conditions::WriteConditions;
 pub(crate) use self::unavailable::{
     BOOTSTRAP_HINT, COPIED_NODE_HINT, FULL_DISK_HINT, no_response_hint, rejects_credentials,
 };
+pub(crate) use self::unreadable_input::read_failure;
 use crate::output::{Output, add_json_field};
 
 /// The exit statuses that `raft-cli --help` lists.

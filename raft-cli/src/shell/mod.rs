@@ -17,8 +17,7 @@ use crate::cluster_options::ClusterOptions;
 use crate::command_line::{ShellLine, parse_shell_line, usage_failure};
 use crate::commands::ShellCommand;
 use crate::context::Context;
-use crate::failure::{Exit, Failure, Outcome};
-use crate::input_files::read_failure;
+use crate::failure::{Exit, Failure, Outcome, read_failure};
 use crate::output::print_note;
 use crate::system;
 

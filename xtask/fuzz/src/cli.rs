@@ -13,6 +13,12 @@ pub(crate) mod cluster_options;
 pub(crate) mod export_format;
 #[path = "../../../raft-cli/src/failure/mod.rs"]
 pub(crate) mod failure;
+#[path = "../../../raft-cli/src/foreign_exports.rs"]
+pub(crate) mod foreign_exports;
+#[path = "../../../raft-cli/src/ignored_keys.rs"]
+pub(crate) mod ignored_keys;
+#[path = "../../../raft-cli/src/json_errors.rs"]
+pub(crate) mod json_errors;
 #[path = "../../../raft-cli/src/output.rs"]
 pub(crate) mod output;
 #[path = "../../../raft-cli/src/commands/txn/strict.rs"]

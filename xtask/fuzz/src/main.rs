@@ -25,7 +25,10 @@ mod store;
 mod store_files;
 
 // The modules of raft-cli expect each other here.
-use cli::{arg_parsers, cluster_options, export_format, failure, output, system};
+use cli::{
+    arg_parsers, cluster_options, export_format, failure, foreign_exports, ignored_keys,
+    json_errors, output, system,
+};
 use parser::Parser;
 
 /// The first byte of an input chooses among the parsers of its target.

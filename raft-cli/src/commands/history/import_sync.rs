@@ -21,7 +21,7 @@ use crate::arg_parsers::{check_prefix_ends_with_separator, prefix_option};
 use crate::confirm::require_yes;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::import_directory::IgnoredKeys;
+use crate::ignored_keys::IgnoredKeys;
 use crate::import_source::Source;
 use crate::output::{DisplayKey, print_note};
 use crate::paging_and_batching::nest_in_transactions;
