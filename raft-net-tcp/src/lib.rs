@@ -28,6 +28,7 @@ mod frame;
 #[cfg(doc)]
 pub mod frame_format;
 mod handshake;
+mod handshake_patience;
 mod handshake_scheduler;
 mod inbox;
 mod linger;

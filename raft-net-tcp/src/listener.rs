@@ -29,6 +29,7 @@ use crate::connection_slots::{ConnectionSlots, Slot};
 use crate::connection_task::ConnectionTask;
 use crate::error::{BindError, CloseReason};
 use crate::handshake::{Hello, Local, Policy, Role};
+use crate::handshake_patience::{HandshakePatience, PATIENCE_MIN};
 use crate::handshake_scheduler::HandshakeScheduler;
 use crate::link::{self, EstablishedConnection, Link};
 use crate::lock_and_waker::lock;
@@ -39,10 +40,6 @@ use crate::tunnel::Tunnel;
 
 /// The maximum number of established connections that wait for [`Listener::accept`].
 const ACCEPT_BACKLOG: usize = 128;
-
-/// The silence after which a handshake may be aborted if too many are pending. An honest dialer
-/// responds within a round trip, even from the other end of the world.
-const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_millis(500);
 
 /// How long an accepted socket may stay silent, even if a handshake may take longer. A dialer sends
 /// its first bytes at once, however busy the listener is.
@@ -88,6 +85,7 @@ struct Acceptor {
     /// One permit for each accepted connection.
     socket_permits: Arc<Semaphore>,
     pending_handshakes: Mutex<BTreeMap<u64, PendingHandshake>>,
+    patience: Mutex<HandshakePatience>,
     /// Notified when a handshake ends.
     handshake_slot_freed: Notify,
     refusal_log_window: Mutex<RefusalLogWindow>,
@@ -108,13 +106,14 @@ impl Acceptor {
     }
 
     /// Waits until a further handshake may begin. If too many are pending, aborts the handshake
-    /// that has been silent for longest, once it reaches [`HANDSHAKE_SILENCE_MAX`].
+    /// that has been silent for longest, once it has used up the [`HandshakePatience`].
     async fn wait_for_handshake_slot(&self) {
         while lock(&self.pending_handshakes).len() >= self.config.pending_handshakes_max {
             // First let the handshakes read what has arrived. Otherwise, time that they have waited
             // for this thread would count as silence.
             yield_now().await;
 
+            let silence_max = lock(&self.patience).silence_max(Instant::now());
             let silence = {
                 let mut pending = lock(&self.pending_handshakes);
                 let longest_silence = pending
@@ -125,7 +124,7 @@ impl Acceptor {
                     return;
                 };
 
-                if silence >= HANDSHAKE_SILENCE_MAX {
+                if silence >= silence_max {
                     if let Some(silent) = pending.remove(&id) {
                         silent.task.abort();
                     }
@@ -135,11 +134,9 @@ impl Acceptor {
                 silence
             };
 
-            let _ = timeout(
-                HANDSHAKE_SILENCE_MAX.saturating_sub(silence),
-                self.handshake_slot_freed.notified(),
-            )
-            .await;
+            // The patience may lapse meanwhile.
+            let wait = silence_max.saturating_sub(silence).min(PATIENCE_MIN);
+            let _ = timeout(wait, self.handshake_slot_freed.notified()).await;
         }
     }
 
@@ -277,6 +274,7 @@ impl Listener {
             policy: Box::new(policy),
             http_sender,
             pending_handshakes: Mutex::default(),
+            patience: Mutex::default(),
             handshake_slot_freed: Notify::new(),
             refusal_log_window: Mutex::default(),
         });
@@ -475,6 +473,12 @@ async fn run_handshake(
         Ok(Err(error)) => Err(CloseReason::from_transport_error(&error)),
         Err(_) => Err(CloseReason::HandshakeTimeout { after: limit }),
     };
+
+    if let Ok(secured) = &secured
+        && secured.security.certificate.is_some()
+    {
+        lock(&acceptor.patience).record_authenticated(Instant::now(), start.elapsed());
+    }
 
     match (secured, &acceptor.http_sender) {
         (Ok(secured), Some(http)) if secured.http => {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -676,4 +677,37 @@ async fn unfinished_tls_handshakes_do_not_lock_out_clients() {
         .await
         .unwrap();
     assert!(with_timeout(listener.accept()).await.security.tls);
+}
+
+/// Connects with a pause after the first byte, like a machine that starts thousands of clients.
+async fn connect_slowly(address: SocketAddr, tls: Arc<Tls>, delay: Duration) -> bool {
+    let slow = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let slow_address = slow.local_addr().unwrap().to_string();
+    let relay = async {
+        let (mut near, _) = slow.accept().await.unwrap();
+        let mut far = TcpStream::connect(address).await.unwrap();
+        far.write_u8(near.read_u8().await.unwrap()).await.unwrap();
+        tokio::time::sleep(delay).await;
+        let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
+    };
+    let dial = dial(Role::Client).transport(tls);
+    tokio::select! {
+        connected = with_timeout(dial.connect(&slow_address)) => connected.is_ok(),
+        () = relay => false,
+    }
+}
+
+#[tokio::test]
+async fn slow_dialers_do_not_displace_each_other_once_one_has_shown_a_certificate() {
+    pause_clock_during_stalls();
+    let home = temp_dir();
+    let ca = Authority::new(home.path());
+    let mut config = network_with_long_timeouts();
+    config.pending_handshakes_max = 1;
+    let listener = listen_with(node_tls(ca.node(1), 1), config, None).await;
+    let tls = client_tls(ca.user("web"));
+    let slowly = || connect_slowly(listener.local_addr(), tls.clone(), Duration::from_secs(1));
+
+    assert!(slowly().await);
+    assert_eq!(tokio::join!(slowly(), slowly()), (true, true));
 }
