@@ -512,7 +512,7 @@ fn client_switches_from_a_silent_leader_to_a_leader_of_a_later_term() {
             .is_none(),
         "a leader of an earlier term was believed"
     );
-    script.advance(250);
+    script.advance(1500);
     script.respond_to_status(b, NodeRole::Leader, 2, None);
     let (id, second) = script.take_write(b);
     assert_eq!(first.sequence, second.sequence);

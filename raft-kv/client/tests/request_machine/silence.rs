@@ -86,6 +86,47 @@ fn a_renewal_outwaits_a_stall_but_leaves_time_for_a_new_connection() {
 }
 
 #[test]
+fn a_renewal_waits_for_a_leader_that_ends_a_stall_after_its_followers() {
+    let (mut script, [leader, followers @ ..]) = connected_to_all();
+    let read = Read::Lease(raft_kv_api::LeaseRequest::KeepAlive { lease: 1 });
+    script.submit(Submission::Read { read, stale: false }, 6500);
+
+    for _ in 0..42 {
+        script.advance(100);
+        answer_as_followers(&mut script, &followers);
+    }
+    assert_eq!(script.disconnects, []);
+    script.advance(200);
+    assert_eq!(script.disconnects, [leader]);
+}
+
+#[test]
+fn a_watch_stays_during_a_stall_and_moves_once_only_its_node_is_silent() {
+    let is_watch = |request: &Request| matches!(request, Request::App(KvRequest::Watch(_)));
+    let watched = |script: &Script| script.sent.iter().filter(|sent| is_watch(&sent.2)).count();
+    for is_stall in [true, false] {
+        let (mut script, nodes) = connected_to_all();
+        let watch = raft_kv_api::Watch {
+            keys: KeyRange::Key("k".into()),
+            from: 2,
+            want_previous: false,
+        };
+        script.machine.open_stream(script.now, watch);
+        script.collect_outputs();
+        let (silent, ..) = *script.sent.last().unwrap();
+        let others: Vec<_> = nodes.into_iter().filter(|node| *node != silent).collect();
+
+        script.advance(3100);
+        if !is_stall {
+            answer_as_followers(&mut script, &others);
+        }
+        script.advance(1000);
+
+        assert_eq!(watched(&script), if is_stall { 1 } else { 2 });
+    }
+}
+
+#[test]
 fn pings_keep_the_connection_to_a_busy_leader_open() {
     let (mut script, [leader, followers @ ..]) = connected_to_all();
     script.put(20_000);

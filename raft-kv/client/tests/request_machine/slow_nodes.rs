@@ -37,6 +37,31 @@ fn a_silent_leader_is_suspected_even_if_all_requests_expire_early() {
     assert!(take_status_request(&mut script, leader).is_some());
 }
 
+/// Thousands of clients that ask more often would keep an overloaded leader slow.
+#[test]
+fn client_asks_about_a_slow_leader_rarely_and_at_once_after_an_announcement() {
+    let (mut script, leader) = Script::with_leader_and_session(&["a:1", "b:1"]);
+    let follower = script.accept_connection("b:1");
+    script.put(10_000);
+    script.take_write(leader);
+
+    let mut asked_at = Vec::new();
+    for millis in (100..=4_100).step_by(100) {
+        script.advance(100);
+        script.machine.received_bytes(script.now, leader);
+        if script.sent.iter().any(|(to, ..)| *to == follower) {
+            script.respond_to_status(follower, NodeRole::Follower, 1, Some("a:1"));
+            asked_at.push(millis);
+        }
+    }
+    assert_eq!(asked_at, [500, 2_000, 3_000, 4_000]);
+
+    let members = ["a:1".to_owned(), "b:1".to_owned()];
+    script.announce_addresses(follower, CLUSTER, 1, &members);
+    script.respond_to_status(follower, NodeRole::Leader, 2, None);
+    assert_eq!(script.take_write(follower).1.sequence, 2);
+}
+
 #[test]
 fn tick_that_sends_to_a_silent_leader_also_starts_leader_discovery() {
     let mut config = Config::default();

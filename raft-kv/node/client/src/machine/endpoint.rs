@@ -104,6 +104,8 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) awaited_since: Option<Time>,
     /// When the connection is closed, if that wait has become long and continues.
     pub(super) give_up_at: Time,
+    /// Whether the node has not given its status since it connected or last sent an announcement.
+    pub(super) has_news: bool,
     /// When the node last sent anything.
     pub(super) heard_at: Time,
     /// The earliest time to open a connection for follower reads.
@@ -144,6 +146,7 @@ impl<E: AppError> Endpoint<E> {
             silent_since: None,
             awaited_since: None,
             give_up_at: Time::ZERO,
+            has_news: true,
             heard_at: Time::ZERO,
             connect_for_reads_at: Time::ZERO,
             requests_awaiting_connection: Vec::new(),

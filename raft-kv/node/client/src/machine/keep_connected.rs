@@ -105,8 +105,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.check_duplicates_after_choice(now);
             // A node also sends the addresses when it learns of a leader. If a status request is
             // open, its response follows this message, and so is new enough.
-            let endpoint = self.endpoints.get(index);
-            let lacked_leader = endpoint.is_some_and(|endpoint| endpoint.state.lacks_leader());
+            let mut lacked_leader = false;
+            if let Some(endpoint) = self.endpoints.get_mut(index) {
+                endpoint.has_news = true;
+                lacked_leader = endpoint.state.lacks_leader();
+            }
             if lacked_leader || self.needs_leader_discovery(now) {
                 self.probe_status(now, index);
             }

@@ -1,23 +1,36 @@
 //! Leader discovery and failover, and the opening and closing of connections.
+//!
+//! A silent node may only be overloaded, and a fleet that keeps asking who leads would keep it so.
+//! A node announces each new leader by itself, so the client asks sparingly while it waits.
+
+use std::time::Duration;
 
 use raft_node_protocol::{LeaderHint, NodeStatus, Protocol, Request};
 
 use super::cluster_choice::Step;
 use super::endpoint::{EndpointIndex, LinkState, Route};
 use super::session::Session;
+use super::silence::STALL_MIN;
 use super::{
     Attempt, AttemptPurpose, ConnectionId, Extension, KnownLeader, Machine, Output, RequestKey,
     Submission, Time,
 };
 use crate::failure::{Cause, EndpointState};
 
+/// The longest interval between two discovery rounds while a node is slow to respond.
+const SLOW_ROUND_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Whether the client must ask the endpoints who leads: a request is pending, and the leader is
     /// unknown or does not respond.
     pub(super) fn needs_leader_discovery(&self, now: Time) -> bool {
+        self.lacks_node_for_requests(now) || self.leader_suspect_at().is_some_and(|at| now >= at)
+    }
+
+    /// Whether a request waits because the client knows no node that could take it.
+    fn lacks_node_for_requests(&self, now: Time) -> bool {
         let has_pending = self.has_requests_queued_for_leader() || self.in_flight > 0;
-        let is_leader_suspect = self.leader_suspect_at().is_some_and(|at| now >= at);
-        (has_pending && (self.leader.is_none() || is_leader_suspect))
+        (has_pending && self.leader.is_none())
             // Stale reads and streams can use any node, so they need discovery only if none serves.
             || ((!self.stale_reads.is_empty() || self.streams.has_streams_to_start())
                 && !self.endpoints.iter().any(|endpoint| endpoint.may_serve(now)))
@@ -27,17 +40,28 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// The time at which a silent leader becomes suspect, so that the other endpoints are asked
     /// too.
     pub(super) fn leader_suspect_at(&self) -> Option<Time> {
-        let since = self.leader_silent_since.filter(|_| self.in_flight > 0)?;
-        Some(since + self.config.suspect_after)
+        Some(self.leader_awaited_since()? + self.config.suspect_after)
+    }
+
+    fn leader_awaited_since(&self) -> Option<Time> {
+        self.leader_silent_since.filter(|_| self.in_flight > 0)
     }
 
     /// When the next discovery round may begin. A renewal gets in even at a full node.
     pub(super) fn discovery_due_at(&self) -> Time {
+        let mut due_at = self.next_discovery_at;
         if self.urgent_reads.is_empty() {
-            self.next_discovery_at.max(self.turned_away_until)
-        } else {
-            self.next_discovery_at
+            due_at = due_at.max(self.turned_away_until);
         }
+
+        // While a response is outstanding, wait until its delay has doubled.
+        let probed = self.endpoints.iter().filter(|e| e.probe_id.is_some());
+        let awaited_since = probed.filter_map(|endpoint| endpoint.awaited_since);
+        if let Some(since) = awaited_since.chain(self.leader_awaited_since()).min() {
+            let delay = self.last_discovery_at.saturating_sub(since);
+            due_at = due_at.max(self.last_discovery_at + delay.min(SLOW_ROUND_INTERVAL_MAX));
+        }
+        due_at
     }
 
     pub(super) fn discover_leader_if_due(&mut self, now: Time) {
@@ -54,7 +78,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Asks all connected endpoints who leads, and connects to the others.
+    /// Asks the connected endpoints who leads, and connects to the others.
     pub(super) fn run_discovery_round(&mut self, now: Time) {
         for index in 0..self.endpoints.slot_count() {
             self.connect(index);
@@ -62,11 +86,26 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.probe_connected_endpoints(now);
     }
 
-    /// Asks all connected endpoints who leads. The interval between such rounds increases.
+    /// Asks the connected endpoints who leads. The interval between such rounds increases.
     fn probe_connected_endpoints(&mut self, now: Time) {
+        self.last_discovery_at = now;
         self.next_discovery_at = now + self.discovery_backoff.next_delay(&mut self.rng);
+        let leader = self.leader.filter(|leader| {
+            !self.lacks_node_for_requests(now) && !self.is_only_connection(leader.connection)
+        });
+
+        // A client that knows a leader asks only the nodes that may know more than they have said.
         for index in 0..self.endpoints.slot_count() {
-            self.probe_status(now, index);
+            let endpoint = self.endpoints.get(index);
+            if leader.is_none() || endpoint.is_some_and(|endpoint| endpoint.has_news) {
+                self.probe_status(now, index);
+            }
+        }
+
+        if let (Some(leader), Some(since)) = (leader, self.leader_awaited_since())
+            && now >= since + STALL_MIN
+        {
+            self.ask_another_for_sign_of_life(now, leader.endpoint);
         }
     }
 
@@ -202,6 +241,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 endpoint.cluster_contact_at = now;
             }
             endpoint.state = status.into();
+            endpoint.has_news = false;
         }
 
         // A term has only one leader, but a node may be known under several addresses. Keep the
@@ -328,6 +368,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             endpoint.link = LinkState::Down;
             endpoint.process = None;
+            endpoint.has_news = true;
             endpoint.state = state.clone();
             endpoint.unavailability = None;
             endpoint.ask_for_reason_at = Time::ZERO;

@@ -121,6 +121,7 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     discovery_backoff: Backoff,
     /// The earliest time for the next discovery round, which asks all endpoints who leads.
     next_discovery_at: Time,
+    last_discovery_at: Time,
     /// The earliest time for a discovery round after a full node has turned this client away.
     turned_away_until: Time,
     busy_backoff: Backoff,
@@ -232,6 +233,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             denied_probes: 0,
             discovery_backoff: Backoff::new(config.seek_wait.0, config.seek_wait.1),
             next_discovery_at: Time::ZERO,
+            last_discovery_at: Time::ZERO,
             turned_away_until: Time::ZERO,
             busy_backoff: Backoff::new(config.busy_wait.0, config.busy_wait.1),
             leader_backoff_until: Time::ZERO,

@@ -2,7 +2,8 @@
 //!
 //! Idle connections have few pings, so silence counts only after a request. A node that is alive
 //! then sends at least a ping each second. If all nodes are silent, they have probably stalled
-//! together, and thousands of new handshakes would only make that worse. So the client waits longer.
+//! together, and thousands of new handshakes and streams would only make that worse. So the client
+//! waits longer.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The silence after which it reconnects in any case, unless a renewal cannot wait as long.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// A sign of life after this much silence is the end of a stall.
-const STALL_MIN: Duration = Duration::from_secs(2);
+pub(super) const STALL_MIN: Duration = Duration::from_secs(2);
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Reports when a connection last received bytes, which need not be a response. Call this before
@@ -82,8 +83,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 continue;
             }
 
-            if endpoint.stream_count > 0 && !self.is_only_connection(connection) {
+            if self.may_moving_streams_help(endpoint, since) {
                 self.move_streams(now, index, |_, _, _| true);
+            } else if endpoint.stream_count > 0 {
+                self.ask_another_for_sign_of_life(now, index);
             }
             if let Some(endpoint) = self.endpoints.get_mut(index) {
                 endpoint.give_up_at = give_up_at;
@@ -112,17 +115,44 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         let is_needed = match self.leader {
-            Some(leader) => leader.endpoint == index,
+            // After a stall, a whole fleet waits for renewals. Those have time until `give_up_at`.
+            Some(leader) => {
+                let mut waiting = self.requests.values();
+                leader.endpoint == index && waiting.any(|open| !open.submission.is_urgent())
+            }
             None => self.needs_leader_discovery(self.now),
         };
         let is_alive = |other: &Endpoint<_>| other.heard_at >= since + STALL_MIN;
         is_needed && self.endpoints.iter().any(is_alive)
     }
 
+    fn may_moving_streams_help(&self, endpoint: &Endpoint<P::Error>, since: Time) -> bool {
+        let mut connected = self.endpoints.iter().filter(|e| e.connection().is_some());
+        endpoint.stream_count > 0 && connected.any(|other| other.heard_at >= since + STALL_MIN)
+    }
+
+    /// Finds out whether only one node is silent. A request that is open elsewhere does that too.
+    pub(super) fn ask_another_for_sign_of_life(&mut self, now: Time, silent: EndpointIndex) {
+        let others = || {
+            let slots = (0..self.endpoints.slot_count()).filter(|index| *index != silent);
+            let endpoints = slots.filter_map(|index| Some((index, self.endpoints.get(index)?)));
+            endpoints.filter(|(_, endpoint)| endpoint.connection().is_some())
+        };
+        if others().all(|(_, other)| other.awaited_since.is_none())
+            && let Some((index, _)) = others().min_by_key(|(_, other)| other.heard_at)
+        {
+            self.probe_status(now, index);
+        }
+    }
+
     pub(super) fn next_silence_check(&self, now: Time) -> Option<Time> {
-        let check_at = |endpoint: &Endpoint<_>| match endpoint.awaited_since? + SILENCE_TIMEOUT {
-            first if first > now => Some(first),
-            first => Some(first.max(endpoint.give_up_at)),
+        let check_at = |endpoint: &Endpoint<_>| {
+            let since = endpoint.awaited_since?;
+            let first = since + SILENCE_TIMEOUT;
+            if first > now || self.may_moving_streams_help(endpoint, since) {
+                return Some(first);
+            }
+            Some(first.max(endpoint.give_up_at))
         };
         self.endpoints.iter().filter_map(check_at).min()
     }
