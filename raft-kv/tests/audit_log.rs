@@ -81,7 +81,7 @@ async fn the_audit_log_records_each_change_with_its_user() {
         [
             "|become leader||",
             "admin|close access||",
-            "admin|set user|backup|r:*",
+            "admin|set user|backup|r:(backup)",
             "admin|set user|monitor|",
             "admin|set user|web|rw:app/*",
             "web|put|app/a|",

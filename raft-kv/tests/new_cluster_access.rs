@@ -77,8 +77,12 @@ async fn monitor_can_only_monitor_and_backup_only_back_up() {
 
     let minute = Duration::from_secs(60);
     for client in [&monitor, &backup] {
+        with_timeout(client.get("a")).await.unwrap_err();
+        with_timeout(client.watch("a")).await.unwrap_err();
         with_timeout(client.delete("a")).await.unwrap_err();
-        with_timeout(client.grant(minute)).await.unwrap_err();
+        let no_lease = with_timeout(client.grant(minute)).await.unwrap_err();
+        let reason = no_lease.to_string();
+        assert!(reason.contains("may not create leases"), "{reason}");
         let remove = Admin::RemoveMember { id: 3, force: true };
         with_timeout(raw::admin(client, remove)).await.unwrap_err();
     }

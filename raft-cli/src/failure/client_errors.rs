@@ -188,6 +188,7 @@ fn with_denied_hint(failure: Failure, denied: &Denied) -> Failure {
     let grant = match &denied.action {
         DeniedAction::Read(keys) => format!("r:{keys}"),
         DeniedAction::Write(keys) => format!("w:{keys}"),
+        &DeniedAction::CREATE_LEASE => "w:KEY".to_owned(),
         DeniedAction::Anything if !user.is_empty() => {
             return failure.hint_for_admin(format!(
                 "an admin can add the user, unless it was removed: raft-cli user add {user}"

@@ -180,11 +180,8 @@ pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> AccessC
         if access.is_user_name_taken(&name) {
             return Err(USER_EXISTS);
         }
-        let user = User {
-            tokens: token.into_iter().collect(),
-            ..User::default()
-        };
-        access.users.insert(name.clone(), user);
+        let user = access.users.entry(name.clone()).or_default();
+        user.tokens = token.into_iter().collect();
         Ok(())
     })
     .await

@@ -511,6 +511,26 @@ async fn a_setup_script_for_etcd_works_and_can_be_repeated() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
+async fn adding_the_user_backup_with_a_role_does_not_end_its_backups() {
+    let nodes = Nodes::start(|config| config).await;
+    let backup = nodes.client(Some(nodes.ca.user("backup")));
+    with_timeout(backup.confirm_quorum()).await.unwrap();
+    let admin = Curl::new(&nodes, 1).with_certificate(&nodes.ca.user("admin"));
+
+    send_all(
+        &admin,
+        &[
+            ("user/add", with_password("backup", "b")),
+            ("role/add", json!({ "name": "jobs" })),
+            ("user/grant", with_role("backup", "jobs")),
+        ],
+    );
+
+    let _backup = with_timeout(backup.backup()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn monitor_can_have_a_password_but_admin_cannot() {
     let mut nodes = Nodes::start(|config| config).await;
     let curl = Curl::new(&nodes, 1);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use raft_core::Index;
 use raft_kv_api::{
-    Command, CreateRevisions, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision,
-    Step, Watch, validate_command, validate_query, validate_range,
+    Command, CreateRevisions, Denied, DeniedAction, Freshness, Kv, KvError, KvRequest, Operation,
+    Request, RequestError, Revision, Step, Watch, validate_command, validate_query, validate_range,
 };
 use raft_kv_state::access::AccessRules;
 use raft_kv_state::access::required_permissions::{self, Requirement};
@@ -113,7 +113,10 @@ impl Admit for KvRules {
             && rules.is_auth_enabled()
             && rules.is_read_only_built_in(&caller.user)
         {
-            return Err(rules.denial(&caller.user, Requirement::Admin).into());
+            return Err(RequestError::App(KvError::Forbidden(Denied {
+                user: String::from_utf8_lossy(&caller.user).into_owned(),
+                action: DeniedAction::CREATE_LEASE,
+            })));
         }
 
         // Check a write as the user in its command, because the node's own client has no user on

@@ -13,9 +13,9 @@ pub const ADMIN: &str = "admin";
 /// shows how much data is stored. Any other permission must be granted to it.
 pub const MONITOR: &str = "monitor";
 
-/// The user for backups. While authentication is enabled, it may save a backup if it has permission
-/// to read all keys. Other readers may not, because a backup also contains the hashes of all
-/// passwords and tokens.
+/// The user for backups. While authentication is enabled, it may save a backup if it has the grant
+/// `r:(backup)`, or may read all keys. Other readers may not, because a backup also contains the
+/// hashes of all passwords and tokens.
 pub const BACKUP: &str = "backup";
 
 /// Whether a user may see the size of the data while authentication is enabled. Other users could

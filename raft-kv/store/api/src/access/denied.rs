@@ -36,6 +36,11 @@ pub enum DeniedAction {
     ChangeAccess,
 }
 
+impl DeniedAction {
+    /// Creating a lease. No lease has the id 0, and every client can decode this variant.
+    pub const CREATE_LEASE: Self = Self::UseLease(0);
+}
+
 impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.action, self.user.as_str()) {
@@ -52,6 +57,7 @@ impl fmt::Display for DeniedAction {
             Self::Anything => f.write_str("do anything"),
             Self::Read(keys) => write!(f, "read \"{keys}\""),
             Self::Write(keys) => write!(f, "write \"{keys}\""),
+            &Self::CREATE_LEASE => f.write_str("create leases, because it may write no key"),
             Self::UseLease(lease) => write!(f, "use lease {lease:x}"),
             Self::RevokeLease(lease) => {
                 write!(

@@ -85,6 +85,17 @@ pub enum Permissions {
 }
 
 impl KeyGrant {
+    /// The grant `r:(backup)`, with which the user [`BACKUP`] may save backups without being able
+    /// to read data. The name alone is not enough, because an application may use it. The grant
+    /// names a key, so that it needs no format of its own.
+    #[must_use]
+    pub fn for_backups() -> Self {
+        Self {
+            permissions: Permissions::Read,
+            keys: KeyRange::Key(Bytes::from_static(b"(backup)")),
+        }
+    }
+
     /// Parses a grant such as `rw:/app/*`: `r:`, `w:` or `rw:`, followed by a [key
     /// range](KeyRange::parse). None also for a text that looks like a pattern or a list, or has a
     /// space at either end. Write such bytes as `\xNN` if you mean them.
@@ -171,16 +182,12 @@ impl Permissions {
 
 impl Access {
     /// The document with which a new cluster with TLS starts. Authentication is enabled, and there
-    /// are two users besides `admin`: `monitor` has no grants, and `backup` may read all keys,
-    /// which a backup requires.
+    /// are two users besides `admin`: `monitor` has no grants, and `backup` has only
+    /// [the grant for backups](KeyGrant::for_backups).
     #[must_use]
     pub fn for_new_cluster() -> Self {
-        let read_all = KeyGrant {
-            permissions: Permissions::Read,
-            keys: KeyRange::Prefix(Bytes::new()),
-        };
         let backup = User {
-            grants: vec![read_all],
+            grants: vec![KeyGrant::for_backups()],
             ..User::default()
         };
         Self {
@@ -191,7 +198,8 @@ impl Access {
     }
 
     /// Whether a name is taken, so that adding a user with it must fail. A script that sets up a
-    /// cluster may add the users of [a new cluster](Self::for_new_cluster), while they are unchanged.
+    /// cluster may add the users of [a new cluster](Self::for_new_cluster), while they are
+    /// unchanged. They then keep their grants, or the daily backups would end.
     #[must_use]
     pub fn is_user_name_taken(&self, name: &str) -> bool {
         let existing = self.users.get(name);

@@ -446,7 +446,7 @@ fn leader_confirms_reads_only_for_known_users() {
 }
 
 #[test]
-fn backup_user_may_save_backups_only_with_read_access_to_all_keys() {
+fn backup_user_may_save_backups_only_with_the_backup_grant_or_read_access_to_all_keys() {
     let may_save = |user: &str, grant: &str| {
         let mut node = Node::with_auth_disabled();
         node.set_access(access(true, [(user, &[grant][..])]));
@@ -455,7 +455,10 @@ fn backup_user_may_save_backups_only_with_read_access_to_all_keys() {
     };
 
     assert!(may_save("backup", "r:*"));
+    assert!(may_save("backup", "r:(backup)"));
     assert!(!may_save("backup", "r:/app/*"));
+    assert!(!may_save("backup", "r:[!,m)"));
+    assert!(!may_save("web", "r:(backup)"));
     assert!(!may_save("web", "rw:*"));
 }
 

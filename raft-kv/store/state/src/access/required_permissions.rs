@@ -28,7 +28,8 @@ pub enum Requirement<'a> {
     /// The user must have write permission for all keys that are bound to the lease. The
     /// permissions may have changed since the keys were bound.
     WriteKeysOfLease(LeaseId, LeaseKeys<'a>),
-    /// The user must be an admin, or the user `backup` with read permission for all keys.
+    /// The user must be an admin, or the user `backup` with the grant for backups or with read
+    /// permission for all keys.
     Backup,
     /// The user must be an admin.
     Admin,

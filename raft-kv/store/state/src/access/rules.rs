@@ -278,7 +278,7 @@ impl AccessRules {
     }
 
     /// Whether a common name may identify a user. A company's CA may issue any such name, so it gets
-    /// neither full access, nor the grant on all keys with which `backup` starts.
+    /// neither full access, nor the grant with which `backup` starts.
     fn allows_common_name(&self, user: &[u8]) -> bool {
         let is_built_in_backup = user == BACKUP.as_bytes()
             && self.is_auth_enabled()
@@ -369,10 +369,26 @@ impl AccessRules {
             }),
             Requirement::Backup => {
                 let all = Requirement::Read(RequestedKeys::Range(&KeyRange::Prefix(Bytes::new())));
-                user == BACKUP.as_bytes() && self.allows(user, owns_lease, all)
+                user == BACKUP.as_bytes()
+                    && (self.has_grant_for_backups() || self.allows(user, owns_lease, all))
             }
             Requirement::Admin | Requirement::ChangeAccess => false,
         }
+    }
+
+    /// Whether the user `backup` or one of its roles has [`KeyGrant::for_backups`]. A range that
+    /// merely contains its key does not count.
+    fn has_grant_for_backups(&self) -> bool {
+        let Some(user) = self.access.users.get(BACKUP) else {
+            return false;
+        };
+        let roles = user
+            .roles
+            .iter()
+            .filter_map(|role| self.access.roles.get(role));
+        let mut grants = roles.flat_map(|role| &role.grants).chain(&user.grants);
+        let keys = KeyGrant::for_backups().keys;
+        grants.any(|grant| grant.keys == keys && grant.permissions.allows_read())
     }
 
     /// Builds the "permission denied" error for a user who does not meet a requirement.
@@ -390,7 +406,7 @@ impl AccessRules {
             Requirement::OwnLease(lease) => DeniedAction::UseLease(lease),
             Requirement::WriteKeysOfLease(lease, _) => DeniedAction::RevokeLease(lease),
             Requirement::Backup if user == BACKUP.as_bytes() => {
-                DeniedAction::Read(KeyRange::Prefix(Bytes::new()).into())
+                DeniedAction::Read(KeyGrant::for_backups().keys.into())
             }
             Requirement::Backup | Requirement::Admin | Requirement::Leader => {
                 DeniedAction::Administer
