@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use raft_node_protocol::{AccessMode, Advisor, AppError, Problem, ProblemKind};
+use raft_node_protocol::{
+    AccessMode, Advisor, AppError, MemberStatus, NodeStatus, Problem, ProblemKind,
+};
 
 use crate::overview::{Member, Overview};
 use crate::status_info::member_info;
@@ -45,7 +47,10 @@ impl<E: AppError> Overview<E> {
             }
             Ok(status) => status,
         };
-        let mut problems = status.problems.clone();
+        let reported = status.problems.iter();
+        let mut problems: Vec<Problem> = reported
+            .filter_map(|problem| self.merge_reports_of_wiped_member(status, problem))
+            .collect();
         match (self.is_member(member), leader_view) {
             // If a non-member reports problems itself, those are more precise.
             (Some(false), _) if problems.is_empty() => {
@@ -62,6 +67,46 @@ impl<E: AppError> Overview<E> {
             _ => {}
         }
         problems
+    }
+
+    /// Returns the problem that `reporter` has reported, unless it is about a wiped member that waits
+    /// to be added. That member and the others each know only half of this, so their advice would
+    /// conflict. The member's own report is replaced, and the others are left out.
+    fn merge_reports_of_wiped_member(
+        &self,
+        reporter: &NodeStatus,
+        problem: &Problem,
+    ) -> Option<Problem> {
+        if let ProblemKind::MemberWiped { node, .. } = problem.kind
+            && self.waiting_wiped_member(node).is_some()
+        {
+            return None;
+        }
+        if is_waiting_to_be_added(problem)
+            && let Some(member) = self.waiting_wiped_member(reporter.id)
+        {
+            let kind = ProblemKind::MemberReplaced {
+                node: member.id,
+                address: member.address.clone(),
+                standby: member.standby,
+            };
+            return Some(kind.with_text("it has a new data directory, and is waiting to be added"));
+        }
+        Some(problem.clone())
+    }
+
+    /// The leader's entry for member `id`, if another member reports it as wiped, and its node waits
+    /// to be added.
+    fn waiting_wiped_member(&self, id: u64) -> Option<&MemberStatus> {
+        let row = self.members.iter().find(|row| row.id == Some(id))?;
+        let own_problems = &row.status.as_ref().ok()?.problems;
+        let is_wiped = self.statuses().flat_map(|status| &status.problems).any(
+            |problem| matches!(problem.kind, ProblemKind::MemberWiped { node, .. } if node == id),
+        );
+        if !is_wiped || !own_problems.iter().any(is_waiting_to_be_added) {
+            return None;
+        }
+        self.leader()?.members.iter().find(|member| member.id == id)
     }
 
     /// The [problems](Self::problems) of a member on one line, with advice.
@@ -198,6 +243,13 @@ impl<E: AppError> Overview<E> {
     }
 }
 
+fn is_waiting_to_be_added(problem: &Problem) -> bool {
+    matches!(
+        problem.kind,
+        ProblemKind::NotAMember | ProblemKind::Joining { .. }
+    )
+}
+
 pub(super) fn format_node_names<E: AppError>(members: &[&Member<E>]) -> String {
     let name = |member: &&Member<E>| match member.id {
         Some(id) => id.to_string(),
@@ -229,6 +281,33 @@ mod tests {
         status_mut(&mut overview, 1).store = Some(StoreCounts::default());
         let warnings = overview.warnings(Advisor::default()).concat();
         assert!(warnings.ends_with("has full access"), "{warnings}");
+    }
+
+    #[test]
+    fn wiped_member_that_waits_to_be_added_gets_one_note() {
+        let mut overview = healthy_overview();
+        let wiped = ProblemKind::MemberWiped {
+            node: 3,
+            address: "n3:1".into(),
+        };
+        for id in [1, 2] {
+            status_mut(&mut overview, id).problems = vec![wiped.clone().with_text("wiped")];
+        }
+        status_mut(&mut overview, 3).incarnation = 99;
+        let notes = overview.notes(Advisor::default());
+        assert_eq!(notes[0], "nodes 1, 2: wiped");
+
+        status_mut(&mut overview, 3).problems = vec![ProblemKind::NotAMember.with_text("waits")];
+        assert_eq!(
+            overview.notes(Advisor::default()),
+            ["node 3: it has a new data directory, and is waiting to be added"]
+        );
+        let replaced = ProblemKind::MemberReplaced {
+            node: 3,
+            address: "n3:1".into(),
+            standby: false,
+        };
+        assert_eq!(overview.problems(&overview.members[2])[0].kind, replaced);
     }
 
     #[test]
