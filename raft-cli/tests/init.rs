@@ -308,6 +308,23 @@ fn new_node_ends_the_right_to_bootstrap_and_updates_the_clients() {
     );
 }
 
+#[test]
+fn removed_node_leaves_the_endpoints_and_targets() {
+    let operator = Operator::after(&format!(
+        "{THREE_SERVERS}; raft-cli certs client web; raft-cli init --node 4 10.0.0.4
+        rm -r certs/node-2; raft-cli init --update-endpoints"
+    ));
+
+    assert_eq!(operator.succeeds("grep -rlF 10.0.0.2 certs || true"), "");
+    assert_eq!(
+        operator.read("certs/web/endpoints"),
+        "10.0.0.1:7101,10.0.0.3:7101,10.0.0.4:7101\n"
+    );
+
+    operator.succeeds("rm -r certs/node-*");
+    operator.fails_without_change("raft-cli init --update-endpoints", "no node in certs");
+}
+
 /// Creates a company's root, and its intermediate CA in `certs/ca`.
 fn company_ca_script(key: &str, extension: &str) -> String {
     format!(
@@ -362,7 +379,18 @@ fn added_root_of_a_company_stays_until_it_is_dropped_with_its_intermediate_ca() 
 fn unusable_ca_of_a_company_is_explained() {
     let constrained = "-addext 'nameConstraints=critical,permitted;DNS:example.com'";
     let operator = Operator::after(&company_ca_script("rsa:2048", constrained));
-    operator.fails_without_change(THREE_SERVERS, "the CA cannot sign a valid certificate");
+    operator.fails_without_change(
+        THREE_SERVERS,
+        "the CA's name constraints forbid 1.node.raft-kv.internal, node.raft-kv.internal, localhost,",
+    );
+
+    let constraints = "permitted;DNS:raft-kv.internal,permitted;DNS:localhost,\
+        permitted;DNS:.example.com,excluded;IP:10.0.0.2/255.255.255.254";
+    let constrained = format!("-addext 'nameConstraints=critical,{constraints}'");
+    operator.succeeds(&company_ca_script("rsa:2048", &constrained));
+    operator.fails_without_change(THREE_SERVERS, "forbid 10.0.0.2, which node 2 needs");
+    operator.fails_without_change("raft-cli init example.com", "forbid example.com,");
+    operator.succeeds("raft-cli init kv.example.com; rm -r certs");
 
     operator.succeeds(&company_ca_script(
         "rsa:2048",
@@ -398,12 +426,21 @@ fn added_client_needs_only_its_directory() {
     operator.fails_without_change(&format!("{add} web"), "certs/web already exists");
 
     operator.succeeds(&format!(
-        "{add} backup; raft-cli --tls-dir certs/backup snapshot save backup.snap"
+        "{add} backup --allow w:last-backup
+        raft-cli --tls-dir certs/backup snapshot save backup.snap"
     ));
+    operator
+        .run("raft-cli --tls-dir certs/backup ls web/")
+        .assert_fails_with(9);
     operator.succeeds("RAFT_TLS_DIR=certs/web raft-cli put web/colour red");
     operator
         .run("raft-cli --tls-dir certs/web put other 1")
         .assert_fails_with(9);
+
+    operator
+        .run("raft-cli --tls-dir certs/admin user remove web")
+        .assert_exit_code(0)
+        .assert_stderr_has("delete certs/web");
     server.stop();
     runtime.block_on(server.ended());
 }

@@ -1,12 +1,13 @@
 //! The `user` command: manages the users in the access document, and their tokens.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use raft_kv_api::access::check_name;
 use raft_kv_api::{Access, AccessToken, KeyGrant, User, bytes_text, expires_in};
 use raft_kv_client::access::{ADMIN, ROOT, Token};
+use raft_kv_command_line::quoting::quote_path;
 use serde_json::{Value, json};
 
 use super::access::{
@@ -16,7 +17,7 @@ use super::access::{
 use super::certs;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::format_table;
+use crate::output::{format_table, print_note};
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -155,19 +156,7 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
             };
             update_access_and_print(context, change).await
         }
-        UserCommand::Remove { name } => {
-            let change = |access: &mut Access| {
-                find_user(access, &name).map_err(|failure| match failure.exit {
-                    Exit::NotFound => failure.hint("to lock out a certificate, add its user first"),
-                    _ => failure,
-                })?;
-                access.users.remove(&name);
-                // Record the name as removed, because the user's certificate stays valid.
-                access.removed.insert(name.clone());
-                Ok(format!("removed user {name}"))
-            };
-            update_access_and_print(context, change).await
-        }
+        UserCommand::Remove { name } => remove_user(context, &name).await,
         UserCommand::Limit { name, percent } => {
             let change = |access: &mut Access| {
                 find_user(access, &name)?.data_percent = percent;
@@ -203,22 +192,46 @@ async fn add_user(
             let message = format!("user {name} was removed, and its certificate would work again");
             return Err(Failure::new(Exit::Rejected, message).hint("choose another name"));
         }
-        // A new cluster already has `backup`. Without its grant, the daily backups would fail.
+        // A new cluster already has `monitor` and `backup`.
         if access.users.contains_key(name) && grants.is_empty() && roles.is_empty() {
             return Ok(format!(
                 "user {name} already exists, and keeps its permissions"
             ));
         }
 
-        let mut user = User {
-            roles: roles.iter().cloned().collect(),
-            ..User::default()
-        };
+        let user = access.users.entry(name.to_owned()).or_default();
+        user.roles.extend(roles.iter().cloned());
         add_grants(&mut user.grants, grants);
-        access.users.insert(name.to_owned(), user);
         Ok(format!("added user {name}"))
     };
     update_access_and_print(context, change).await
+}
+
+async fn remove_user(context: &mut Context, name: &str) -> Outcome {
+    let change = |access: &mut Access| {
+        find_user(access, name).map_err(|failure| match failure.exit {
+            Exit::NotFound => failure.hint("to lock out a certificate, add its user first"),
+            _ => failure,
+        })?;
+        access.users.remove(name);
+        // Record the name as removed, because the user's certificate stays valid.
+        access.removed.insert(name.to_owned());
+        Ok(format!("removed user {name}"))
+    };
+    update_access_and_print(context, change).await?;
+
+    // A renewal must work without a cluster, so it cannot know who was removed.
+    if let Some(certs) = context.global.tls_dir.as_deref().and_then(Path::parent)
+        && certs.join("ca").is_dir()
+        && certs.join(name).join("tls.crt").exists()
+    {
+        context.output.flush()?;
+        print_note(format_args!(
+            "delete {}, or `raft-cli certs renew` keeps renewing its rejected certificate",
+            quote_path(&certs.join(name))
+        ));
+    }
+    Ok(())
 }
 
 fn find_user<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Failure> {

@@ -8,7 +8,7 @@ use super::authority::Ca;
 use super::owner::Owner;
 use super::pem_files::{self, Certificate};
 use super::staged_files::StagedFiles;
-use super::{NodeId, show};
+use super::{NodeId, name_constraints, show};
 use crate::endpoints;
 use crate::failure::{Failure, Outcome};
 
@@ -70,7 +70,9 @@ pub(crate) fn write(
     files.write(dir, "ca.crt", &trusted)?;
     files.write(dir, "tls.key", &key.serialize_pem())?;
     files.write(dir, "tls.crt", &pem_files::format(&chain))?;
-    files.verify_certificate(dir)
+    files
+        .verify_certificate(dir)
+        .map_err(|failure| name_constraints::violation(ca, owner).unwrap_or(failure))
 }
 
 /// Returns the CAs that `dir` trusts for others, such as the clients of a company's CA. The CA that

@@ -6,6 +6,8 @@ pub(super) mod authority;
 #[cfg(feature = "tls")]
 pub(super) mod create;
 #[cfg(feature = "tls")]
+mod name_constraints;
+#[cfg(feature = "tls")]
 mod new_user;
 #[cfg(feature = "tls")]
 pub(super) mod owner;

@@ -6,6 +6,8 @@ mod address;
 #[cfg(feature = "tls")]
 mod cluster;
 #[cfg(feature = "tls")]
+mod members;
+#[cfg(feature = "tls")]
 mod new_cluster;
 #[cfg(feature = "tls")]
 mod new_node;
@@ -38,12 +40,20 @@ Example:
   raft-cli init --node 3 10.0.0.4")]
 pub(crate) struct InitArgs {
     /// Host name or IP address of each node, with an optional port [default port: 7101]
-    #[arg(value_name = "HOST", required = true, value_delimiter = ',')]
+    #[arg(
+        value_name = "HOST",
+        required_unless_present = "update_endpoints",
+        value_delimiter = ','
+    )]
     hosts: Vec<String>,
     /// Prepare only this node, to join the existing cluster or to replace a member. It gets the
     /// settings of the other nodes
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node: Option<u64>,
+    /// Only update the endpoints and Prometheus's targets, after you have deleted the directory of a
+    /// removed node
+    #[arg(long, conflicts_with_all = ["hosts", "node"])]
+    update_endpoints: bool,
     #[command(flatten)]
     directory: Directory,
 }
@@ -61,6 +71,7 @@ pub(crate) fn init(args: &InitArgs, output: &mut Output) -> Outcome {
 
     let dir = &args.directory.dir;
     let steps = match (args.node, &addresses[..]) {
+        _ if args.update_endpoints => members::write_endpoints(dir)?,
         (None, _) => new_cluster::write(dir, addresses)?,
         (Some(id), [address]) => new_node::write(dir, id, address)?,
         (Some(_), _) => return Err(Failure::usage("--node takes one HOST")),

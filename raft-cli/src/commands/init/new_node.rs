@@ -4,30 +4,25 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use raft_kv_client::access::ADMIN;
 use raft_kv_command_line::quoting::quote_path;
 
 use super::address::Address;
 use super::cluster::{Cluster, Placement};
+use super::members::{find_addresses, find_node_dirs, read_settings, update_endpoints};
 use super::new_cluster::start_over_advice;
 use super::next_steps::{self, Step};
-use super::prometheus;
-use super::settings::{BOOTSTRAP_FILE, Settings};
+use super::settings::BOOTSTRAP_FILE;
 use crate::commands::certs::authority::Ca;
 use crate::commands::certs::create::{added_cas, existing_hosts};
 use crate::commands::certs::show::{BACKUP_DIR, certificate_dirs, read_failure};
 use crate::commands::certs::staged_files::{StagedFiles, write_failure};
-use crate::endpoints;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::print_note;
 
 pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>, Failure> {
     let ca = Ca::open(dir)?;
     let dirs = certificate_dirs(dir).map_err(|error| read_failure(dir, &error))?;
-    let node_dirs: BTreeMap<u64, &PathBuf> = dirs
-        .iter()
-        .filter_map(|dir| Some((node_id_of(dir)?, dir)))
-        .collect();
+    let node_dirs = find_node_dirs(&dirs);
     let settings = read_settings(&node_dirs)?;
     let shared = settings.get(&id).or_else(|| settings.values().next());
     let shared = shared.ok_or_else(|| no_settings_failure(dir))?;
@@ -58,7 +53,6 @@ pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>,
         }
     }
     update_endpoints(&cluster, &dirs, &before, &mut files)?;
-    prometheus::update_targets(&cluster, &mut files)?;
 
     // The initial members are outdated now, so no directory may bootstrap a cluster any more.
     for dir in node_dirs.values() {
@@ -75,7 +69,7 @@ pub(super) fn write(dir: &Path, id: u64, address: &Address) -> Result<Vec<Step>,
     if cluster.placement == Placement::Servers && !has_daily_backups {
         print_note(
             "the node's daily backup needs the user backup; if the cluster lacks it, run \
-            `raft-cli user add backup --allow 'r:*'`",
+            `raft-cli user add backup --allow 'r:(backup)'`",
         );
     }
     Ok(next_steps::for_node(
@@ -106,22 +100,6 @@ fn check_formed(cluster: &Cluster<'_>, node_dirs: &BTreeMap<u64, &PathBuf>) -> O
     Ok(())
 }
 
-/// The id in the name of a node's directory. `None` for any other directory.
-fn node_id_of(dir: &Path) -> Option<u64> {
-    let name = dir.file_name()?.to_str()?;
-    name.strip_prefix("node-")?.parse().ok()
-}
-
-fn read_settings(node_dirs: &BTreeMap<u64, &PathBuf>) -> Result<BTreeMap<u64, Settings>, Failure> {
-    let mut found = BTreeMap::new();
-    for (&id, dir) in node_dirs {
-        if let Some(settings) = Settings::read(dir, id)? {
-            found.insert(id, settings);
-        }
-    }
-    Ok(found)
-}
-
 /// The failure for a directory of `certs`. Default settings could lack an audit log, or lock out
 /// clients.
 fn no_settings_failure(dir: &Path) -> Failure {
@@ -134,22 +112,6 @@ fn no_settings_failure(dir: &Path) -> Failure {
         scp root@HOST:/etc/raft-kv/config.toml root@HOST:/etc/raft-kv/tls/ca.crt {}",
         quote_path(&dir.join("node-1/"))
     ))
-}
-
-/// Returns the address of each node that has a directory, as far as any settings name it.
-fn find_addresses(
-    settings: &BTreeMap<u64, Settings>,
-    node_dirs: &BTreeMap<u64, &PathBuf>,
-) -> BTreeMap<u64, Address> {
-    let listed = settings.values().flat_map(Settings::listed_nodes);
-    // A node's own settings come last, and so replace what the lists of others say.
-    let own = settings
-        .iter()
-        .filter_map(|(&id, settings)| Some((id, settings.own_address(id)?)));
-    listed
-        .chain(own)
-        .filter(|(id, _)| node_dirs.contains_key(id))
-        .collect()
 }
 
 /// Returns the host names of the node that is replaced. For a new node, returns those that all
@@ -168,25 +130,4 @@ fn inherited_hosts(id: u64, node_dirs: &BTreeMap<u64, &PathBuf>) -> Result<Vec<S
             .retain(|host| hosts.contains(host));
     }
     Ok(shared.unwrap_or_default())
-}
-
-/// Updates the endpoints in `dirs`. A file that names no member, but a load balancer, stays.
-fn update_endpoints(
-    cluster: &Cluster<'_>,
-    dirs: &[PathBuf],
-    before: &BTreeMap<u64, Address>,
-    files: &mut StagedFiles,
-) -> Outcome {
-    let was_member =
-        |endpoint: &String| before.values().any(|known| known.to_string() == *endpoint);
-    for dir in dirs {
-        let needs_update = match endpoints::read(dir)? {
-            Some(listed) => listed.iter().any(was_member),
-            None => *dir == cluster.dir.join(ADMIN),
-        };
-        if needs_update {
-            cluster.write_endpoints(dir, files)?;
-        }
-    }
-    Ok(())
 }

@@ -76,6 +76,18 @@ pub(super) fn for_node(
     steps
 }
 
+pub(super) fn for_endpoints(cluster: &Cluster<'_>) -> Vec<Step> {
+    let endpoints = cluster.endpoints().join(",");
+    let monitor = quote_path(&cluster.dir.join(prometheus::USER));
+    vec![
+        Step::new(format!("The endpoints are {endpoints}."), []),
+        Step::new(
+            format!("Copy {monitor} to Prometheus. Other clients can wait for the next renewal."),
+            [],
+        ),
+    ]
+}
+
 fn start_nodes(cluster: &Cluster<'_>, nodes: &[(u64, &Address)]) -> Vec<Step> {
     let nodes = nodes.iter();
     if cluster.placement == Placement::OneMachine {
