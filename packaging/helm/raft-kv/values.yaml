@@ -109,6 +109,6 @@ backup:
   claimName: ""
   schedule: "0 3 * * *"
   keep: 7
-  # A secret with the certificate of the user `backup`. By default NAME-backup, if Helm finds it.
-  # Otherwise, the job gets the certificate of the nodes, which has full access.
+  # A secret with the certificate of the user `backup`. By default NAME-backup, but a job that has
+  # the certificate of the nodes keeps it. With `helm template`, there is no default.
   tlsSecretName: ""

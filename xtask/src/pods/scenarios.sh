@@ -237,11 +237,20 @@ create_claim() {
 END
 }
 
+check_backup_secret() {
+  kubectl get cronjob raft-kv-backup -o yaml | grep "secretName: $1\$" > /dev/null ||
+    fail "the backup job does not have the secret $1"
+}
+
+# The first attempt lacks the secret, and its error says how to create it.
 schedule_backups() {
   create_claim backups
+  kubectl delete secret raft-kv-backup > /dev/null
+  ! upgrade --set backup.claimName=backups 2> advice || fail "the backup job needs no secret"
+  eval "$(grep -oP '`\K[^`]+(?=`)' advice)" > /dev/null
+
   upgrade --set backup.claimName=backups
-  kubectl get cronjob raft-kv-backup -o yaml | grep 'secretName: raft-kv-backup$' > /dev/null ||
-    fail "the backup job does not have the certificate of the user backup"
+  check_backup_secret raft-kv-backup
 }
 
 run_backup_job() {
@@ -410,7 +419,7 @@ check_domain() {
 }
 
 upgrade_without_reusing_values() {
-  helm upgrade raft-kv packaging/helm/raft-kv --set "$(values "$IMAGE")" > /dev/null
+  helm upgrade raft-kv packaging/helm/raft-kv --set "$(values "$IMAGE")" "$@" > /dev/null
 }
 
 upgrade_from_old_chart() {
@@ -418,9 +427,14 @@ upgrade_from_old_chart() {
   check_domain raft-kv.$SERVERS.svc
   roll_back
 
-  upgrade_without_reusing_values
+  upgrade_without_reusing_values --set backup.claimName=backups
   finish_rollout
   check_domain raft-kv.$SERVERS.svc
+
+  # This cluster has no user `backup`, so the job keeps the certificate of the nodes.
+  check_backup_secret raft-kv-tls
+  create_claim backups
+  run_backup_job
 }
 
 # Applies the manifest on standard input, with the image $1 and the resources of `values`.
@@ -451,6 +465,17 @@ migrate_addresses() {
 render_and_apply() {
   helm template raft-kv packaging/helm/raft-kv --set "$(values "$IMAGE")" "$@" |
     kubectl apply -f - > /dev/null
+}
+
+# Without access to Kubernetes, the chart cannot choose the secret of the backup job.
+back_up_by_rendering() {
+  local settings=bootstrap=true,backup.claimName=backups
+  ! helm template raft-kv packaging/helm/raft-kv --set $settings &> advice ||
+    fail "the backup job needs no secret"
+  render_and_apply --set "$settings,$(grep -oP ' set \Kbackup[^,]+' advice)"
+  check_backup_secret raft-kv-backup
+  create_claim backups
+  run_backup_job
 }
 
 check_empty_nodes_only_join() {
@@ -664,7 +689,7 @@ test_copy() {
 }
 
 test_upgrade() {
-  install "$OLD_CHART" "$OLD_IMAGE" --set $QUALIFIED
+  install "$OLD_CHART" "$OLD_IMAGE" --set $QUALIFIED,backup.claimName=backups
   under_writes upgrade_from_old_chart
   if can_copy_volumes; then
     copy_namespace
@@ -683,6 +708,7 @@ test_rendered() {
   create_namespaces
   render_and_apply --set bootstrap=true
   await has_voters 3
+  back_up_by_rendering
   lose_volumes_with_bootstrap_enabled
 
   render_and_apply --set bootstrap=false

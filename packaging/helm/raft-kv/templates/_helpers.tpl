@@ -97,14 +97,37 @@ release keeps its domain, because the membership on its volumes contains it.
 {{ .Values.tls.secretName | default (printf "%s-tls" (include "raft-kv.fullname" .)) }}
 {{- end }}
 
-{{/* The secret of the user `backup`, or nothing if there is none. */}}
+{{/*
+The secret of the backup job. The nodes' certificate has full access, so a job never gets it by
+default. But a job that has it keeps it, because its cluster may lack the user `backup`.
+*/}}
 {{- define "raft-kv.backupSecretName" -}}
 {{- $name := printf "%s-backup" (include "raft-kv.fullname" .) }}
+{{- $ofNodes := include "raft-kv.tlsSecretName" . }}
+{{- $job := lookup "batch/v1" "CronJob" .Release.Namespace (include "raft-kv.backupJobName" .) }}
+{{- $current := "" }}
+{{- range dig "spec" "jobTemplate" "spec" "template" "spec" "volumes" list $job }}
+{{- if eq .name "tls" }}{{ $current = dig "secret" "secretName" "" . }}{{ end }}
+{{- end }}
 {{- if .Values.backup.tlsSecretName }}
 {{- .Values.backup.tlsSecretName }}
+{{- else if has $current (list $name $ofNodes) }}
+{{- $current }}
 {{- else if lookup "v1" "Secret" .Release.Namespace $name | dig "data" "tls.crt" "" }}
 {{- $name }}
+{{- else }}
+{{- $create := printf "raft-cli certs client backup && kubectl -n %s create secret generic %s --from-file=certs/backup" .Release.Namespace $name }}
+{{- $advice := printf "create it with `%s`, or let cert-manager issue it for the DNS name backup.user.raft-kv.internal" $create }}
+{{- if include "raft-kv.seesCluster" . }}
+{{- fail (printf "the backup job needs the secret %s, with a certificate of the user backup; %s" $name $advice) }}
 {{- end }}
+{{- fail (printf "set backup.tlsSecretName=%s, a secret with a certificate of the user backup; %s (an existing job keeps the nodes' certificate, and so full access, with backup.tlsSecretName=%s)" $name $advice $ofNodes) }}
+{{- end }}
+{{- end }}
+
+{{/* The name of the CronJob, for which Kubernetes allows 52 characters. */}}
+{{- define "raft-kv.backupJobName" -}}
+{{ include "raft-kv.fullname" . | trunc 45 | trimSuffix "-" }}-backup
 {{- end }}
 
 {{/*

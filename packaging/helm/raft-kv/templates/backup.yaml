@@ -3,8 +3,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  # Kubernetes allows 52 characters here.
-  name: {{ trunc 45 $name | trimSuffix "-" }}-backup
+  name: {{ include "raft-kv.backupJobName" . }}
   labels:
     {{- include "raft-kv.labels" . | nindent 4 }}
 spec:
@@ -44,6 +43,5 @@ spec:
             - name: backups
               persistentVolumeClaim:
                 claimName: {{ .Values.backup.claimName }}
-            {{- $secret := include "raft-kv.backupSecretName" . | default (include "raft-kv.tlsSecretName" .) }}
-            {{- include "raft-kv.tlsVolume" $secret | nindent 12 }}
+            {{- include "raft-kv.tlsVolume" (include "raft-kv.backupSecretName" .) | nindent 12 }}
 {{- end }}
