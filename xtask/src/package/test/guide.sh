@@ -155,6 +155,7 @@ membership_changes() {
   paste_block members.md 'Add or remove a node' 1
   check_cluster 10.0.0.{1,2,3,4}
   paste_block members.md 'Add or remove a node' 2
+  [ -z "$(grep -rlF 10.0.0.4: certs)" ]
 
   paste_block members.md 'Change the address of a node'
   check_cluster 10.0.0.1 10.0.1.2 10.0.0.3
