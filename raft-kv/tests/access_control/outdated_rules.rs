@@ -50,12 +50,17 @@ async fn a_node_that_restarts_without_a_leader_does_not_trust_its_old_permission
     }
     // Use a follower, because a leader transfers leadership when it stops. The entry for that would
     // show that the enabling of authentication is committed.
-    let alone = 1 + wait_for_some(async || admin.leader().await).await.node % 3;
+    let leader = wait_for_some(async || admin.leader().await).await.node;
+    let alone = 1 + leader % 3;
+    let other_follower = 1 + alone % 3;
     let address = nodes.cluster[&alone].clone();
     let status = || async { with_timeout(raw::status(&admin, &address)).await.unwrap() };
     while status().await.first == 1 {
         sleep(Duration::from_millis(20)).await;
     }
+    // The commit must wait for this node. Otherwise, it may write the entry together with a commit
+    // index that covers it.
+    nodes.stop(other_follower).await;
     change_access(&admin, |access| {
         access.users.insert("web".into(), User::default());
         access.auth_enabled = true;
@@ -72,8 +77,7 @@ async fn a_node_that_restarts_without_a_leader_does_not_trust_its_old_permission
     let mut copy = hermetic_command("cp");
     copy.arg("-a").args([&dir, &crashed]);
     assert!(copy.status().unwrap().success());
-    let others = [1 + alone % 3, 1 + (alone + 1) % 3];
-    for id in [alone, others[0], others[1]] {
+    for id in [alone, leader] {
         nodes.stop(id).await;
     }
     fs::remove_dir_all(&dir).unwrap();
@@ -104,7 +108,7 @@ async fn a_node_that_restarts_without_a_leader_does_not_trust_its_old_permission
     // The owner of the data can see it as soon as there is a leader.
     let admin = at_node("admin").timeout(WAIT_TIMEOUT);
     let web = at_node("web").timeout(WAIT_TIMEOUT);
-    for id in others {
+    for id in [leader, other_follower] {
         nodes.start_node_with(id, early(nodes.config(id))).await;
     }
     let found = with_timeout(admin.get("/secret").stale());
