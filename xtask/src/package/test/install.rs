@@ -8,15 +8,21 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
 
-use super::super::output;
+use super::super::{Release, output};
 use super::Machine;
 use super::service::serve;
 
 /// The highest exposure that `systemd-analyze security` may report, of 100.
 const EXPOSURE_MAX: &str = "20";
 
-pub(super) fn satisfies_lintian(package: &Path) -> Result<()> {
+pub(super) fn satisfies_lintian(release: &Release, package: &Path) -> Result<()> {
     let mut lintian = Command::new("lintian");
+    if release.is_test {
+        lintian.args([
+            "--suppress-tags",
+            "uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball",
+        ]);
+    }
     let remarks = output(
         lintian
             .args(["--allow-root", "--fail-on", "error"])

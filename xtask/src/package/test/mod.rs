@@ -139,7 +139,7 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
     })?;
     if full {
         step("lintian finds no errors", || {
-            install::satisfies_lintian(package)
+            install::satisfies_lintian(release, package)
         })?;
     }
 
