@@ -264,6 +264,7 @@ struct ObjectFields {
     lease: Option<Value>,
     flags: Option<u64>,
     count: Option<u64>,
+    has_more: bool,
     is_trailer: bool,
     is_list: bool,
 }
@@ -347,6 +348,10 @@ impl RecordReader<'_> {
     fn handle_end_of_list(&mut self, fields: &ObjectFields) -> Result<(), String> {
         fields.check_known(LIST_FIELDS)?;
         self.coverage.has_list_of_unknown_range = true;
+
+        if fields.has("header") && fields.has_more {
+            return Err("etcd's list is incomplete, as after --limit".to_owned());
+        }
 
         // etcd leaves out an empty value, so a list of keys looks like keys with empty values.
         let has_value = std::mem::take(&mut self.has_etcd_value);
@@ -497,6 +502,7 @@ impl<'de> Visitor<'de> for ObjectVisitor<'_, '_> {
                 "lease" => fields.lease = Some(map.next_value()?),
                 "flags" => fields.flags = map.next_value()?,
                 "count" => fields.count = map.next_value()?,
+                "more" => fields.has_more = map.next_value()?,
                 "end" => fields.is_trailer = map.next_value()?,
                 list if list == "kvs" || (list == "previous" && fields.has("deleted")) => {
                     let position = if fields.has("header") {
@@ -733,6 +739,7 @@ mod tests {
                 r#"{"header":{},"kvs":[{"key":"YQ=="}],"count":1}"#,
                 "--keys-only",
             ),
+            (r#"{"header":{},"kvs":[],"more":true}"#, "--limit"),
             (r#"{"format":"other","version":1}"#, "expected the format"),
             (r#"{"format":"raft-kv-export","version":2}"#, "version 1"),
         ] {

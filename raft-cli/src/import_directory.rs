@@ -145,8 +145,16 @@ struct FileSearch {
 
 impl FileSearch {
     fn new(root: &Path) -> Result<FileSearch, Failure> {
+        let root = root.canonicalize().map_err(read_failure(root))?;
+        // The rules also apply in a copy without `.git`. In a repository, they end at its top.
+        let top = root.ancestors().position(|dir| dir.join(".git").exists());
+        for directory in root.ancestors().take(top.map_or(usize::MAX, |top| top + 1)) {
+            check_ignore_file(directory)?;
+        }
+
         // Use only Git's rules. By default, the library also skips hidden files and reads `.ignore`.
-        let ignore_rules = WalkBuilder::new(root.canonicalize().map_err(read_failure(root))?)
+        let ignore_rules = WalkBuilder::new(root)
+            .require_git(top.is_some())
             .hidden(false)
             .ignore(false)
             .build_matchers()
@@ -184,6 +192,7 @@ impl FileSearch {
             {
                 self.ignored.0.insert(key);
             } else if kind.is_dir() {
+                check_ignore_file(&path)?;
                 self.add_directory(&path, &relative, &key)?;
             } else if kind.is_file() {
                 self.files.insert(key, path);
@@ -194,6 +203,20 @@ impl FileSearch {
         }
         Ok(())
     }
+}
+
+/// Fails if a directory has a `.gitignore` that the library would silently skip.
+fn check_ignore_file(directory: &Path) -> Outcome {
+    let path = directory.join(".gitignore");
+    if !path.exists() {
+        return Ok(());
+    }
+
+    let mut start = Vec::new();
+    File::open(&path)
+        .and_then(|file| file.take(4).read_to_end(&mut start))
+        .and_then(|_| text_file::strip_byte_order_mark(&start).map(drop))
+        .map_err(read_failure(&path))
 }
 
 fn read_value(path: &Path, is_exact: bool) -> Result<Vec<u8>, Failure> {

@@ -130,3 +130,18 @@ fn sync_fails_instead_of_deleting_the_key_of_an_ignored_file() {
     env.run_cli(&["delete", "app/build/a"]).assert_exit_code(0);
     sync_directory(&env, &checkout, "--yes").assert_exit_code(0);
 }
+
+#[test]
+fn import_follows_gitignore_without_a_repository_and_stops_if_it_cannot_read_it() {
+    let env = TestEnv::new(1);
+    let copy = directory_with([(".gitignore", ".env"), ("db/.env", "4711"), ("db/url", "x")]);
+    sync_directory(&env, &copy, "--yes")
+        .assert_exit_code(0)
+        .assert_stderr_has("that Git ignores");
+
+    for file in ["db/.gitignore", ".gitignore"] {
+        fs::write(copy.path().join(file), b"\xff\xfe.\0e\0n\0v\0").unwrap();
+        sync_directory(&env, &copy, "--yes").assert_stderr_has(".gitignore: it is UTF-16");
+    }
+    env.run_cli(&["range", "--count"]).assert_prints("1\n");
+}

@@ -388,8 +388,9 @@ impl<F: Files> Writer<F> {
     /// space on the disk.
     ///
     /// # Errors
-    /// [`CloseError::Full`] if some batches found no space; the log was closed cleanly. So it was
-    /// after [`CloseError::NotCompacted`]. [`CloseError::Failed`] if the log has failed or the thread has panicked.
+    /// [`CloseError::Full`] if some batches found no space, and [`CloseError::NotCompacted`] if a
+    /// compaction is left. In both cases the log was closed cleanly. [`CloseError::Failed`] if the
+    /// log has failed or the thread has panicked.
     pub fn close(mut self) -> Result<(), CloseError> {
         self.queue.close();
         let thread = self

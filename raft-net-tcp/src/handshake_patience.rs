@@ -2,8 +2,8 @@
 //!
 //! A short time lets honest dialers pass a flood of silent connections. But a machine that starts
 //! thousands of clients responds slowly, and gets slower with each handshake that it must repeat.
-//! So the time follows the handshakes that have ended with a valid certificate. Nobody without one
-//! can extend it.
+//! So the time follows the handshakes that have ended with a valid certificate. Connections that
+//! stay silent cannot extend it.
 
 use std::time::Duration;
 

@@ -174,7 +174,8 @@ impl Receiver {
     }
 
     /// Closes the connection, as dropping does, and waits until the other side has read the queued
-    /// frames. Call this before the process exits, or they may be lost.
+    /// frames, or has closed the connection itself. Call this before the process exits, or they may
+    /// be lost. The link of a channel only waits until its carrier has them.
     ///
     /// The wait ends if the other side makes no progress for [`RoleConfig::stall_timeout`]. Reading
     /// the last bytes from the sockets' buffers counts as one step.

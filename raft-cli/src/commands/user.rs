@@ -200,9 +200,14 @@ async fn add_user(
         }
 
         let user = access.users.entry(name.to_owned()).or_default();
+        let kept = if user.grants.contains(&KeyGrant::for_backups()) {
+            ", which can still save backups of all keys"
+        } else {
+            ""
+        };
         user.roles.extend(roles.iter().cloned());
         add_grants(&mut user.grants, grants);
-        Ok(format!("added user {name}"))
+        Ok(format!("added user {name}{kept}"))
     };
     update_access_and_print(context, change).await
 }

@@ -177,7 +177,10 @@ pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> AccessC
     };
 
     change_access(&call, |access| {
-        if access.is_user_name_taken(&name) {
+        // A password must not inherit a grant, such as the one with which `backup` starts.
+        let existing = access.users.get(&name);
+        let has_grants = existing.is_some_and(|user| !user.grants.is_empty());
+        if access.is_user_name_taken(&name) || (has_grants && token.is_some()) {
             return Err(USER_EXISTS);
         }
         let user = access.users.entry(name.clone()).or_default();

@@ -50,6 +50,21 @@ async fn target_of_a_transfer_leads_when_the_call_returns() {
     assert_eq!(status.leader, Some(target));
 }
 
+#[tokio::test]
+async fn transfer_is_reported_although_a_third_member_hangs() {
+    let (cluster, nodes) = start_counter_cluster(3).await;
+    let leader = cluster.leader().await.unwrap();
+    let target = NodeId(leader.0 % 3 + 1);
+    let caller = node_by_id(&nodes, leader);
+    caller.control().overview().await.unwrap();
+    cluster.isolate(target.0 % 3 + 1);
+
+    // The client gives up a silent connection only after this timeout.
+    let caller = caller.timeout(Duration::from_secs(5));
+    let transfer = caller.control().transfer_leadership(Some(target));
+    assert_eq!(transfer.await, Ok(target));
+}
+
 /// Starts a node that knows the members, and lets it add itself.
 async fn start_and_add_itself(
     cluster: &mut Cluster,

@@ -517,10 +517,13 @@ async fn adding_the_user_backup_with_a_role_does_not_end_its_backups() {
     with_timeout(backup.confirm_quorum()).await.unwrap();
     let admin = Curl::new(&nodes, 1).with_certificate(&nodes.ca.user("admin"));
 
+    let refusal = send(&admin, "auth/user/add", with_password("backup", "b"));
+    assert!(refusal.contains("already exists"), "{refusal}");
+    let without_password = json!({ "name": "backup", "options": { "no_password": true } });
     send_all(
         &admin,
         &[
-            ("user/add", with_password("backup", "b")),
+            ("user/add", without_password),
             ("role/add", json!({ "name": "jobs" })),
             ("user/grant", with_role("backup", "jobs")),
         ],

@@ -53,7 +53,7 @@ impl GuardedWriter {
             .client
             .transaction()
             .otherwise_delete(self.keys.clone());
-        probe.await?;
+        let _ = probe.await?;
         Ok(())
     }
 

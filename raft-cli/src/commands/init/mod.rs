@@ -66,8 +66,12 @@ pub(crate) fn init(args: &InitArgs, output: &mut Output) -> Outcome {
         host.parse()
             .map_err(|reason| Failure::usage(format!("invalid host {host:?}: {reason}")))
     };
-    let addresses: Vec<address::Address> =
-        args.hosts.iter().map(parse).collect::<Result<_, _>>()?;
+    // A list may end with a comma.
+    let hosts = match &args.hosts[..] {
+        [hosts @ .., last] if last.is_empty() && !hosts.is_empty() => hosts,
+        hosts => hosts,
+    };
+    let addresses: Vec<address::Address> = hosts.iter().map(parse).collect::<Result<_, _>>()?;
 
     let dir = &args.directory.dir;
     let steps = match (args.node, &addresses[..]) {

@@ -16,7 +16,7 @@ use super::machine::{Extension, RequestOutcome, Submission};
 
 /// The timeout for the status of one node, while the client looks for the leader. It doubles after
 /// a round in which no node has responded in time, because the network latency may be high.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the client asks all nodes again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 

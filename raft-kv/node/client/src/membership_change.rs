@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_node_protocol::{Admin, AdminReply, Protocol, RequestError};
 use tokio::time::{Instant, sleep};
 
-use crate::admin::RETRY_DELAY;
+use crate::admin::{RETRY_DELAY, STATUS_TIMEOUT};
 use crate::machine::Extension;
 use crate::{AdminError, Cause, Client, MemberInfo, member_infos};
 
@@ -163,13 +163,17 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let client = self.until(deadline);
         let to = client.begin_leadership_transfer(to).await?;
 
-        while client.overview().await.leader().map(|leader| leader.id) != Some(to) {
+        loop {
+            // A member that hangs must not use up the time.
+            let overview = client.overview_of_live_nodes(STATUS_TIMEOUT).await;
+            if overview.leader().is_some_and(|leader| leader.id == to) {
+                return Ok(to);
+            }
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(AdminError::Unknown(Cause::Deadline.into()));
             }
             sleep(RETRY_DELAY).await;
         }
-        Ok(to)
     }
 
     /// Like [`transfer_leadership`](Self::transfer_leadership), but returns when the transfer has
