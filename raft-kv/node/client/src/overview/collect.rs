@@ -216,7 +216,11 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
 /// Whether `node` is the member that the status `listed_by` lists, and not its copy from before the
 /// cluster grew.
-fn is_listed_member(node: &NodeStatus, member: &MemberStatus, listed_by: &NodeStatus) -> bool {
+pub(super) fn is_listed_member(
+    node: &NodeStatus,
+    member: &MemberStatus,
+    listed_by: &NodeStatus,
+) -> bool {
     let may_be_copy = is_sole_voter(node) && !voter_ids(listed_by).eq([node.id]);
     is_same_incarnation(member, node) && !may_be_copy && !is_duplicate_process(node)
 }

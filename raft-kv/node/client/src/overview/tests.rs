@@ -2,6 +2,7 @@
 
 use raft_node_protocol::{Advisor, NodeRole};
 
+use super::collect::is_listed_member;
 use super::merge::merge_responses;
 use super::*;
 
