@@ -65,9 +65,8 @@ async fn the_audit_log_records_each_change_with_its_user() {
     web.put("app/a", "secret").await.unwrap();
     web.put("other", "secret").await.unwrap_err();
     let both = web.transaction().then_put("app/b", "secret");
-    both.then_delete(KeyRange::Key("app/a".into()))
-        .await
-        .unwrap();
+    let both = both.then_delete(KeyRange::Key("app/a".into()));
+    assert!(both.await.unwrap().succeeded);
     let all = records(&file, "\"action\":\"delete\"");
     let text = serde_json::to_string(&all).unwrap();
     assert!(!text.contains("secret"), "{text}");

@@ -570,14 +570,15 @@ async fn a_holder_whose_key_is_replaced_in_one_transaction_has_lost_the_lock() {
     };
     // The second client waits for the first one, whose key moves to the end of the queue.
     let waiting = cluster.store(|store| queue_keys(store, "l")[1].clone());
-    replace(waiting.key, waiting.lease).await.unwrap();
+    assert!(replace(waiting.key, waiting.lease).await.unwrap().succeeded);
     assert!(matches!(
         with_timeout(first).await.unwrap(),
         Err(LockError::Lost)
     ));
     assert!(!held.is_lost() && !second.is_finished());
 
-    replace(held.key(), held.lease().id()).await.unwrap();
+    let replaced = replace(held.key(), held.lease().id()).await;
+    assert!(replaced.unwrap().succeeded);
     with_timeout(held.lost()).await;
     let second = with_timeout(second).await.unwrap().unwrap();
     assert!(second.token() > held.token() && !second.is_lost());
