@@ -33,7 +33,12 @@ async fn new_leader_has_applied_all_acknowledged_commands() {
 
         let (count, ..) = with_timeout(select_all(successors)).await;
         assert_eq!(count, acknowledged);
+
+        // Otherwise the old leader would pass for a successor in the next round.
         cluster.heal();
+        let mut view = writer.control().watch_cluster();
+        let deposed = view.wait_for(|view| !view.is_leader);
+        with_timeout(deposed).await.unwrap();
     }
 }
 
