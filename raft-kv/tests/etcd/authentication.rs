@@ -621,7 +621,7 @@ async fn from_etcd_authenticates_over_tls() {
     with_timeout(client.put("a", "1")).await.unwrap();
     let [admin, web] = ["admin", "web"].map(|user| nodes.ca.user(user));
     enable_authentication(&curl.with_certificate(&admin), &curl.with_certificate(&web));
-    let backup = with_password("backup", "b");
+    let backup = json!({ "name": "backup", "options": { "no_password": true } });
     assert_eq!(
         send(&curl.with_certificate(&admin), "auth/user/add", backup),
         "ok"
