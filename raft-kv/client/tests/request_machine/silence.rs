@@ -14,6 +14,11 @@ fn connected_to_all() -> (Script, [ConnectionId; 3]) {
     (script, [leader, followers[0], followers[1]])
 }
 
+fn dial_to_leader(script: &Script) -> Option<ConnectionId> {
+    let dial = script.connects.iter().find(|(_, address)| address == "a:1");
+    dial.map(|(connection, _)| *connection)
+}
+
 fn answer_as_followers(script: &mut Script, followers: &[ConnectionId]) {
     for &follower in followers {
         if script.sent.iter().any(|(to, ..)| *to == follower) {
@@ -68,26 +73,57 @@ fn connections_that_a_firewall_has_forgotten_are_replaced() {
     script.put(20_000);
 
     script.advance(6000);
+    let replacement = script.accept_connection("a:1");
+    script.respond_to_status(replacement, NodeRole::Leader, 1, None);
 
-    assert!(script.disconnects.contains(&leader));
+    assert_eq!(script.disconnects, [leader]);
+    script.take_write(replacement);
+}
+
+#[test]
+fn a_late_response_counts_while_the_replacement_is_not_open() {
+    let (mut script, [leader, ..]) = connected_to_all();
+    let key = script.put(20_000);
+    let (id, _) = script.take_write(leader);
+    script.advance(6000);
+    let replacement = dial_to_leader(&script).unwrap();
+
+    script.respond(leader, id, put_reply(2));
+
+    assert_eq!(script.disconnects, [replacement]);
+    assert!(matches!(
+        script.outcome(key),
+        RequestOutcome::Replied { .. }
+    ));
+}
+
+#[test]
+fn a_silent_connection_is_closed_if_its_replacement_fails() {
+    let (mut script, [leader, ..]) = connected_to_all();
+    script.put(20_000);
+    script.advance(6000);
+
+    script.break_connection(dial_to_leader(&script).unwrap());
+
+    assert_eq!(script.disconnects, [leader]);
 }
 
 /// With a TTL of 10 s, a renewal has 6.5 s, and `raft-cli lock` stops its command after 5 s of them.
 #[test]
 fn a_renewal_outwaits_a_stall_but_leaves_time_for_a_new_connection() {
-    let (mut script, [leader, ..]) = connected_to_all();
+    let (mut script, _) = connected_to_all();
     let read = Read::Lease(raft_kv_api::LeaseRequest::KeepAlive { lease: 1 });
     script.submit(Submission::Read { read, stale: false }, 6500);
 
     script.advance(4200);
-    assert_eq!(script.disconnects, []);
+    assert_eq!(script.connects, []);
     script.advance(200);
-    assert!(script.disconnects.contains(&leader));
+    assert!(dial_to_leader(&script).is_some());
 }
 
 #[test]
 fn a_renewal_waits_for_a_leader_that_ends_a_stall_after_its_followers() {
-    let (mut script, [leader, followers @ ..]) = connected_to_all();
+    let (mut script, [_, followers @ ..]) = connected_to_all();
     let read = Read::Lease(raft_kv_api::LeaseRequest::KeepAlive { lease: 1 });
     script.submit(Submission::Read { read, stale: false }, 6500);
 
@@ -95,9 +131,10 @@ fn a_renewal_waits_for_a_leader_that_ends_a_stall_after_its_followers() {
         script.advance(100);
         answer_as_followers(&mut script, &followers);
     }
-    assert_eq!(script.disconnects, []);
+    assert_eq!(script.connects, []);
     script.advance(200);
-    assert_eq!(script.disconnects, [leader]);
+    assert!(dial_to_leader(&script).is_some());
+    assert_eq!(script.disconnects, []);
 }
 
 #[test]
@@ -138,4 +175,35 @@ fn pings_keep_the_connection_to_a_busy_leader_open() {
     }
 
     assert_eq!(script.disconnects, []);
+}
+
+/// No time passes, so the client does not wait for `suspect_after`.
+#[test]
+fn a_frozen_leader_is_left_as_soon_as_another_node_announces_a_later_term() {
+    for is_idle in [false, true] {
+        let (mut script, [_, successor, _]) = connected_to_all();
+        if !is_idle {
+            script.put(20_000);
+        }
+
+        let header = Header {
+            cluster: CLUSTER,
+            term: 2,
+            ..Header::default()
+        };
+        let members = raft_kv_api::MemberAddresses {
+            at: 1,
+            addresses: Vec::new(),
+        };
+        let body = Ok(Reply::Addresses(members));
+        let id = raft_kv_api::wire::UNSOLICITED_REQUEST_ID;
+        (script.machine).on_response(script.now, successor, id, Response { header, body });
+        script.collect_outputs();
+        if is_idle {
+            script.put(20_000);
+        }
+
+        script.respond_to_status(successor, NodeRole::Leader, 2, None);
+        script.take_write(successor);
+    }
 }

@@ -58,7 +58,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Reports the process that a connection leads to, before it is [`connected`](Self::connected).
     /// A forwarded connection has none, because its handshake is with the forwarding node.
     pub fn set_process(&mut self, connection: ConnectionId, process: NodeProcess) {
-        let index = self.endpoints.by_connection(connection);
+        let index = self.endpoint_of_ended_dial(self.now, connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
             endpoint.process = Some(process);
         }

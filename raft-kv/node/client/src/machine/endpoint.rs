@@ -102,8 +102,10 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) silent_since: Option<Time>,
     /// Since when the node has sent nothing, although it was sent a request.
     pub(super) awaited_since: Option<Time>,
-    /// When the connection is closed, if that wait has become long and continues.
-    pub(super) give_up_at: Time,
+    /// When to open another connection, if that wait has become long and continues.
+    pub(super) replace_at: Time,
+    /// The connection that is being opened to replace the silent one.
+    pub(super) replacement: Option<ConnectionId>,
     /// Whether the node has not given its status since it connected or last sent an announcement.
     pub(super) has_news: bool,
     /// When the node last sent anything.
@@ -145,7 +147,8 @@ impl<E: AppError> Endpoint<E> {
             reads_paused_until: Time::ZERO,
             silent_since: None,
             awaited_since: None,
-            give_up_at: Time::ZERO,
+            replace_at: Time::ZERO,
+            replacement: None,
             has_news: true,
             heard_at: Time::ZERO,
             connect_for_reads_at: Time::ZERO,

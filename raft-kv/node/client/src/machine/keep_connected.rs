@@ -103,8 +103,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.close_unused_connections(now, is_removed);
             }
             self.check_duplicates_after_choice(now);
-            // A node also sends the addresses when it learns of a leader. If a status request is
-            // open, its response follows this message, and so is new enough.
+
+            // A node also sends the addresses when it learns of a leader. The previous one may be
+            // frozen or cut off, and then never says that it was replaced.
+            let term = response.header.term;
+            if self.leader.is_some_and(|leader| leader.term < term) {
+                self.leader = None;
+            }
+
+            // If a status request is open, its response follows this message, and so is new enough.
             let mut lacked_leader = false;
             if let Some(endpoint) = self.endpoints.get_mut(index) {
                 endpoint.has_news = true;

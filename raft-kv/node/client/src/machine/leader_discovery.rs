@@ -358,6 +358,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             _ => Step::Failed,
         };
         self.record_step(now, index, step);
+        self.abandon_replacement(index);
 
         let mut waiting = Vec::new();
         let mut was_up = false;

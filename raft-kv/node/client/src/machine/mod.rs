@@ -23,8 +23,8 @@
 //!   as "not applied" only if no attempt can ever be applied.
 //! - A stream continues on any connected endpoint, without gaps or repetitions, until it is ended.
 //!   The number of bytes that the caller has not [consumed](Machine::report_consumed) is limited.
-//! - If the leader does not respond for some time, the machine also asks the other endpoints. A
-//!   leader of a later term receives all requests that have no response yet.
+//! - If the leader does not respond for some time, or a node announces a later term, the machine
+//!   asks the other endpoints. A leader of a later term receives all requests without a response.
 //! - After the first request, the client stays connected to all members, so a change of leader
 //!   needs no new connection. The nodes send the addresses of the members when they change.
 
@@ -356,7 +356,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Reports an open connection to a node of `cluster`. The id is zeros if the cluster does not
     /// exist yet.
     pub fn connected(&mut self, now: Time, connection: ConnectionId, cluster: [u8; 16]) {
-        let Some(index) = self.endpoints.by_connection(connection) else {
+        let Some(index) = self.endpoint_of_ended_dial(now, connection) else {
             return;
         };
 
@@ -456,7 +456,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         connection: ConnectionId,
         state: EndpointState<P::Error>,
     ) {
-        let Some(index) = self.endpoints.by_connection(connection) else {
+        let Some(index) = self.endpoint_of_ended_dial(now, connection) else {
             return;
         };
         self.drop_connection(now, index, connection, state);

@@ -3,14 +3,15 @@
 //! Idle connections have few pings, so silence counts only after a request. A node that is alive
 //! then sends at least a ping each second. If all nodes are silent, they have probably stalled
 //! together, and thousands of new handshakes and streams would only make that worse. So the client
-//! waits longer.
+//! waits longer, and then keeps the silent connection until a new one is open. Its response may
+//! still come first.
 
 use std::time::Duration;
 
 use raft_node_protocol::Protocol;
 
-use super::endpoint::{Endpoint, EndpointIndex};
-use super::{ConnectionId, Extension, Machine, Time};
+use super::endpoint::{Endpoint, EndpointIndex, LinkState};
+use super::{ConnectionId, Extension, Machine, Output, Time};
 use crate::failure::EndpointState;
 
 /// The silence after which a client turns away from a node, if that may help.
@@ -53,6 +54,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
         // No further status request follows an open one, so keep waiting for that.
         endpoint.awaited_since = endpoint.probe_id.map(|_| at);
+        self.abandon_replacement(index);
 
         // The other nodes may have stalled too, and get as much time to recover.
         if at >= since + STALL_MIN {
@@ -68,18 +70,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let Some(endpoint) = self.endpoints.get(index) else {
                 continue;
             };
-            let (Some(connection), Some(since)) = (endpoint.connection(), endpoint.awaited_since)
-            else {
+            let (Some(_), Some(since)) = (endpoint.connection(), endpoint.awaited_since) else {
                 continue;
             };
             if now < since + SILENCE_TIMEOUT {
                 continue;
             }
 
-            let give_up_at = self.give_up_at(since);
-            if now >= give_up_at || self.may_reconnecting_help(index, endpoint, since) {
-                let reason = format!("nothing was received for {} s", (now - since).as_secs());
-                self.disconnect(now, index, connection, EndpointState::Lost(reason));
+            if self.may_reconnecting_help(index, endpoint, since) {
+                self.close_silent_connection(now, index);
                 continue;
             }
 
@@ -88,15 +87,71 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             } else if endpoint.stream_count > 0 {
                 self.ask_another_for_sign_of_life(now, index);
             }
-            if let Some(endpoint) = self.endpoints.get_mut(index) {
-                endpoint.give_up_at = give_up_at;
-            }
+            self.open_replacement_if_due(now, index, since);
         }
     }
 
-    /// Decides when a silent connection is closed at the latest. A renewal keeps a third of its
+    fn close_silent_connection(&mut self, now: Time, index: EndpointIndex) {
+        if let Some(endpoint) = self.endpoints.get(index)
+            && let Some(connection) = endpoint.connection()
+        {
+            let silence = now.saturating_sub(endpoint.awaited_since.unwrap_or(now));
+            let reason = format!("nothing was received for {} s", silence.as_secs());
+            self.disconnect(now, index, connection, EndpointState::Lost(reason));
+        }
+    }
+
+    fn open_replacement_if_due(&mut self, now: Time, index: EndpointIndex, since: Time) {
+        let replace_at = self.replace_at(since);
+        let connection = ConnectionId(self.next_id());
+        let Some(endpoint) = self.endpoints.get_mut(index) else {
+            return;
+        };
+
+        endpoint.replace_at = replace_at;
+        if now >= replace_at && endpoint.replacement.is_none() {
+            endpoint.replacement = Some(connection);
+            self.outputs.push_back(Output::Connect {
+                connection,
+                address: endpoint.address.clone(),
+                cluster: self.cluster_id,
+            });
+        }
+    }
+
+    pub(super) fn abandon_replacement(&mut self, index: EndpointIndex) {
+        let endpoint = self.endpoints.get_mut(index);
+        if let Some(connection) = endpoint.and_then(|endpoint| endpoint.replacement.take()) {
+            self.outputs.push_back(Output::Disconnect { connection });
+        }
+    }
+
+    /// Finds the endpoint of an attempt to connect that has ended, with or without success. If the
+    /// attempt is a replacement, it now takes the place of the silent connection.
+    pub(super) fn endpoint_of_ended_dial(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+    ) -> Option<EndpointIndex> {
+        for index in 0..self.endpoints.slot_count() {
+            if let Some(endpoint) = self.endpoints.get_mut(index)
+                && endpoint.replacement == Some(connection)
+            {
+                endpoint.replacement = None;
+                self.close_silent_connection(now, index);
+                match self.endpoints.get_mut(index) {
+                    Some(endpoint) => endpoint.link = LinkState::Connecting(connection),
+                    // The node is no longer a member.
+                    None => self.outputs.push_back(Output::Disconnect { connection }),
+                }
+            }
+        }
+        self.endpoints.by_connection(connection)
+    }
+
+    /// Decides when a silent connection is replaced at the latest. A renewal keeps a third of its
     /// time for a new connection.
-    fn give_up_at(&self, since: Time) -> Time {
+    fn replace_at(&self, since: Time) -> Time {
         let renewals = self.requests.values();
         let renewals = renewals.filter(|open| open.submission.is_urgent());
         let patience = renewals.map(|open| open.deadline.saturating_sub(since) / 3 * 2);
@@ -115,7 +170,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         let is_needed = match self.leader {
-            // After a stall, a whole fleet waits for renewals. Those have time until `give_up_at`.
+            // After a stall, a whole fleet waits for renewals. Those have time until `replace_at`.
             Some(leader) => {
                 let mut waiting = self.requests.values();
                 leader.endpoint == index && waiting.any(|open| !open.submission.is_urgent())
@@ -152,7 +207,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             if first > now || self.may_moving_streams_help(endpoint, since) {
                 return Some(first);
             }
-            Some(first.max(endpoint.give_up_at))
+            if endpoint.replacement.is_some() {
+                return None;
+            }
+            Some(first.max(endpoint.replace_at))
         };
         self.endpoints.iter().filter_map(check_at).min()
     }
