@@ -98,16 +98,9 @@ pub(crate) trait App: Sized {
         sim: &mut SimContext<'_, Self>,
     );
 
-    /// A node has applied an entry. `leader` is the leader of its term. Each entry is reported at
-    /// least once.
-    fn on_entry_applied(
-        &mut self,
-        now: Time,
-        at: LogId,
-        command: Option<&Bytes>,
-        leader: Option<usize>,
-    ) {
-        let _ = (now, at, command, leader);
+    /// A node has applied an entry. Each entry is reported at least once.
+    fn on_entry_applied(&mut self, now: Time, at: LogId, command: Option<&Bytes>) {
+        let _ = (now, at, command);
     }
 
     /// The clock of a node has changed.

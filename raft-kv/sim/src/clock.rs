@@ -71,7 +71,7 @@ impl ClockHistory {
     }
 
     /// Returns how much time passed on a node's clock between two times.
-    pub(crate) fn elapsed_on_host(&self, host: usize, from: Time, to: Time) -> Duration {
+    fn elapsed_on_host(&self, host: usize, from: Time, to: Time) -> Duration {
         let shown = |at: Time| {
             let runs = &self.0[host];
             let since = runs.partition_point(|(since, _)| *since <= at);

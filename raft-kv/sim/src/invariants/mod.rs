@@ -194,12 +194,6 @@ impl InvariantChecker {
         self.last_states[host].commit
     }
 
-    /// Returns the node that led in a term.
-    pub(crate) fn leader(&self, term: Term) -> Option<usize> {
-        let leader = self.leaders.get(&term)?;
-        Some((leader.node.0 - 1) as usize)
-    }
-
     /// Returns the number of terms that had a leader.
     pub(crate) fn election_count(&self) -> usize {
         self.leaders.len()

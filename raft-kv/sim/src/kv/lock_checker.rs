@@ -48,8 +48,6 @@ pub(super) struct LockChecker<'a> {
     pub(super) leases: Vec<&'a HeldLease>,
     pub(super) operations: &'a [Operation],
     pub(super) clocks: &'a ClockHistory,
-    /// Whether a new leader continues with the times of the leader before.
-    pub(super) leases_keep_remaining_ttl: bool,
 }
 
 impl LockChecker<'_> {
@@ -99,19 +97,13 @@ impl LockChecker<'_> {
                     continue;
                 };
 
-                // Long leases keep their remaining time when the leader changes. So several clocks
+                // A lease may keep its remaining time when the leader changes. So several clocks
                 // matter.
-                let passed = match command.leader {
-                    Some(host) if !self.leases_keep_remaining_ttl => {
-                        self.clocks
-                            .elapsed_on_host(host, renewal.requested_at, ended)
-                    }
-                    _ => self.clocks.max_elapsed(renewal.requested_at, ended),
-                };
+                let passed = self.clocks.max_elapsed(renewal.requested_at, ended);
                 check_invariant(passed >= held.ttl, LEASE_LASTS_ITS_TTL, || {
                     format!(
                         "lease {} with TTL {:?} expired at {ended:?}, entry {}; its last renewal was requested at {:?} and \
-                         answered at {:?}, {passed:?} before that on the leader's clock",
+                         answered at {:?}, {passed:?} before that on the fastest clock",
                         held.lease,
                         held.ttl,
                         command.index,
@@ -549,7 +541,6 @@ mod tests {
             leases: leases.iter().collect(),
             operations: &[],
             clocks: &clocks,
-            leases_keep_remaining_ttl: false,
         };
         let result = checker.check_handoff(&holder(1, first_from_ms), &holder(2, 600));
         result.err().map(|violation| violation.invariant)

@@ -168,7 +168,6 @@ impl Kv {
             lockers,
             operations: &self.history,
             clocks: &self.clocks,
-            leases_keep_remaining_ttl: self.settings.long_ttl_ms == TTL_MS_MIN,
         };
         lock_checker.check(&oracle, marks)?;
 
@@ -269,14 +268,8 @@ impl App for Kv {
         });
     }
 
-    fn on_entry_applied(
-        &mut self,
-        now: Time,
-        at: LogId,
-        command: Option<&Bytes>,
-        leader: Option<usize>,
-    ) {
-        self.applied.record(now, at, command, leader);
+    fn on_entry_applied(&mut self, now: Time, at: LogId, command: Option<&Bytes>) {
+        self.applied.record(now, at, command);
     }
 
     fn clock_changed(&mut self, now: Time, host: usize, clock: Clock) {

@@ -31,8 +31,6 @@ pub(super) struct Executed {
 pub(super) struct LeaderCommand {
     pub(super) index: u64,
     pub(super) operation: Operation,
-    /// The leader of its term.
-    pub(super) leader: Option<usize>,
 }
 
 /// The expected state after each entry, and the expected replies.
@@ -113,7 +111,6 @@ impl Oracle {
                         oracle.leader_commands.push(LeaderCommand {
                             index,
                             operation: operation.clone(),
-                            leader: entry.leader,
                         });
                     }
                     (Some(Operation::SetFull(_)), 0) => oracle.was_full = true,
@@ -429,8 +426,6 @@ pub(super) struct Entry {
     pub(super) at: LogId,
     /// When the first node applied it.
     pub(super) when: Time,
-    /// The leader of its term.
-    pub(super) leader: Option<usize>,
     /// The command, if the entry has one.
     pub(super) command: Option<Bytes>,
 }
@@ -442,17 +437,10 @@ pub(super) struct AppliedLog(BTreeMap<u64, Entry>);
 impl AppliedLog {
     /// Records an entry that a node has applied. Another check verifies that all nodes apply the
     /// same.
-    pub(super) fn record(
-        &mut self,
-        when: Time,
-        at: LogId,
-        command: Option<&Bytes>,
-        leader: Option<usize>,
-    ) {
+    pub(super) fn record(&mut self, when: Time, at: LogId, command: Option<&Bytes>) {
         self.0.entry(at.index.0).or_insert_with(|| Entry {
             at,
             when,
-            leader,
             command: command.cloned(),
         });
     }

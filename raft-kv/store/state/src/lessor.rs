@@ -5,19 +5,22 @@
 //! not know how much time has passed. Then it extends leases that are renewed, and proposes the
 //! expiry of the others. Followers keep no deadlines.
 //!
-//! Short leases restart with their full time. For long leases, the leader proposes a checkpoint now
-//! and then, which records their remaining times in the state. A new leader starts with those. So a
-//! renewal succeeds only when the state contains the full time again.
+//! A lease restarts with the remaining time that the state records, which is usually its full time.
+//! The leader [now and then](checkpoint_schedule) proposes a checkpoint that records less. A renewal
+//! then succeeds only when the state contains the full time again.
 //!
 //! A lease is never renewed after its expiry was proposed. No lease expires before its time to live
 //! has passed since it was granted or last renewed. The leases of removed users are the only
 //! exception.
+
+mod checkpoint_schedule;
 
 use std::collections::BTreeMap;
 
 use raft_core::Term;
 use raft_kv_api::{KvError, LeaseCheckpoint, LeaseId, RequestError};
 
+use self::checkpoint_schedule::CheckpointSchedule;
 use super::cow_map::{CowMap, Keyed};
 use super::leases::{Lease, Leases};
 use crate::access::AccessRules;
@@ -43,9 +46,7 @@ const REMOVED_USER_TTL_MS: u64 = 60_000;
 /// The deadlines of all leases, while this node leads. Clones share nearly all memory.
 #[derive(Clone)]
 pub(super) struct Lessor {
-    /// The time to live from which leases get checkpoints; see
-    /// [`Settings::long_ttl_ms`](crate::Settings::long_ttl_ms).
-    long_ttl_ms: u64,
+    schedule: CheckpointSchedule,
     /// The term in which this node leads.
     leader_term: Option<Term>,
     /// The time of this node at the last tick, in milliseconds.
@@ -64,6 +65,8 @@ pub(super) struct Lessor {
     retry_expiry_at_ms: u64,
     /// The remaining times of leases that wait for the next checkpoints, in milliseconds.
     awaiting_checkpoint: BTreeMap<LeaseId, u64>,
+    /// The full times of leases whose renewal waits for a checkpoint. They go first.
+    awaiting_full_time: BTreeMap<LeaseId, u64>,
     /// The last proposed checkpoint, until it is applied. Only one is pending at a time, so the
     /// state ends up with the times that were proposed last.
     pending_checkpoint: LeaseCheckpoint,
@@ -80,7 +83,7 @@ struct Deadline {
     /// The lease id, in big-endian order.
     lease: [u8; size_of::<LeaseId>()],
     expires_at_ms: u64,
-    /// The time between two checkpoints of a long lease, in milliseconds. `None` for a short lease.
+    /// The time until the lease's next checkpoint, in milliseconds. `None` if it needs none.
     checkpoint_interval_ms: Option<u64>,
     /// The timer for the lease's expiry or its next checkpoint, whichever comes first.
     timer: Timer,
@@ -119,7 +122,7 @@ impl Timer {
 impl Lessor {
     pub(super) fn new(long_ttl_ms: u64) -> Self {
         Self {
-            long_ttl_ms,
+            schedule: CheckpointSchedule::new(long_ttl_ms),
             leader_term: None,
             now_ms: 0,
             renewed: BTreeMap::new(),
@@ -128,6 +131,7 @@ impl Lessor {
             expiring: BTreeMap::new(),
             retry_expiry_at_ms: 0,
             awaiting_checkpoint: BTreeMap::new(),
+            awaiting_full_time: BTreeMap::new(),
             pending_checkpoint: LeaseCheckpoint::default(),
             retry_checkpoint_at_ms: 0,
             access_version: None,
@@ -146,7 +150,11 @@ impl Lessor {
         // Renewals count from this tick. The clock may have been behind before it, so the lease
         // could otherwise expire too early.
         for (lease, ttl_ms) in std::mem::take(&mut self.renewed) {
-            self.set_deadline_in(lease, ttl_ms, self.checkpoint_interval_ms(ttl_ms));
+            self.set_deadline_in(
+                lease,
+                ttl_ms,
+                self.schedule.interval_after_renewal_ms(ttl_ms),
+            );
         }
 
         // Deadlines belong to one term. Another leader may have renewed any lease in between.
@@ -156,13 +164,16 @@ impl Lessor {
             self.timers = CowMap::default();
             self.expiring.clear();
             self.awaiting_checkpoint.clear();
+            self.awaiting_full_time.clear();
             self.pending_checkpoint.leases.clear();
             self.access_version = None;
-            if leading.is_some() {
+            if let Some(term) = leading {
+                self.schedule.record_election(term, self.now_ms);
                 // Renewals are not logged, so each lease starts again with the time that the state
                 // records.
                 for (lease, lease_state) in leases.iter() {
-                    let interval_ms = self.checkpoint_interval_ms(lease_state.ttl_ms);
+                    let interval_ms =
+                        Some(self.schedule.interval_after_election_ms(lease_state.ttl_ms));
                     self.set_deadline_in(lease, lease_state.remaining_ms, interval_ms);
                 }
             }
@@ -205,11 +216,13 @@ impl Lessor {
             // later.
             if left_ms > 0 {
                 self.awaiting_checkpoint.insert(lease, left_ms);
-                self.set_deadline(
-                    lease,
-                    deadline.expires_at_ms,
-                    deadline.checkpoint_interval_ms,
+                let interval_ms = (deadline.checkpoint_interval_ms.zip(leases.get(lease))).map(
+                    |(last_ms, lease)| {
+                        self.schedule
+                            .next_interval_ms(last_ms, lease.ttl_ms, self.now_ms)
+                    },
                 );
+                self.set_deadline(lease, deadline.expires_at_ms, interval_ms);
                 continue;
             }
 
@@ -231,12 +244,12 @@ impl Lessor {
     /// The checkpoint to propose now, if there is one.
     pub(super) fn next_checkpoint(&mut self, leases: &Leases) -> Option<LeaseCheckpoint> {
         if self.pending_checkpoint.leases.is_empty() {
-            let next: Vec<_> = std::iter::from_fn(|| self.awaiting_checkpoint.pop_first())
-                .take(CHECKPOINT_LEASES_MAX)
-                .collect();
+            let renewed = std::iter::from_fn(|| self.awaiting_full_time.pop_first());
+            let others = std::iter::from_fn(|| self.awaiting_checkpoint.pop_first());
+            let next: BTreeMap<_, _> = renewed.chain(others).take(CHECKPOINT_LEASES_MAX).collect();
             self.pending_checkpoint = LeaseCheckpoint {
-                granted_until_index: leases.last_grant_index(next.iter().map(|(id, _)| *id)),
-                leases: next,
+                granted_until_index: leases.last_grant_index(next.keys().copied()),
+                leases: next.into_iter().collect(),
             };
         } else if self.now_ms < self.retry_checkpoint_at_ms {
             return None;
@@ -285,6 +298,7 @@ impl Lessor {
     pub(super) fn on_lease_ended(&mut self, lease: LeaseId) {
         self.renewed.remove(&lease);
         self.awaiting_checkpoint.remove(&lease);
+        self.awaiting_full_time.remove(&lease);
         self.expiring.remove(&lease);
         self.clear_deadline(lease);
     }
@@ -325,7 +339,7 @@ impl Lessor {
         // The next checkpoint records the full time. Only then is the renewal safe with a new
         // leader.
         if !is_full_ttl_recorded {
-            self.awaiting_checkpoint.insert(id, ttl_ms);
+            self.awaiting_full_time.insert(id, ttl_ms);
         }
         Err(RequestError::Busy)
     }
@@ -351,15 +365,6 @@ impl Lessor {
 
         let deadline = self.deadline(lease)?;
         Some(deadline.expires_at_ms.saturating_sub(self.now_ms))
-    }
-
-    /// The time between two checkpoints of a lease, or `None` for a short lease. A leader change
-    /// may extend a lease by a minute, or by a tenth of its time to live. The interval is half of
-    /// that, because checkpointing many leases takes a while.
-    fn checkpoint_interval_ms(&self, ttl_ms: u64) -> Option<u64> {
-        let min_ms = self.long_ttl_ms / 10;
-        let max_ms = self.long_ttl_ms.saturating_mul(2);
-        (ttl_ms >= self.long_ttl_ms).then(|| (ttl_ms / 20).clamp(min_ms, max_ms))
     }
 
     fn deadline(&self, lease: LeaseId) -> Option<Deadline> {

@@ -342,7 +342,7 @@ impl Store {
     }
 
     /// Advances the lease clock by `elapsed_ms` milliseconds, and returns the commands to propose.
-    /// They remove expired leases, and checkpoint the remaining times of long leases. `leading` is
+    /// They remove expired leases, and checkpoint the remaining times of others. `leading` is
     /// the term in which this node leads, if it has applied an entry of that term.
     #[must_use]
     pub fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Operation> {
@@ -491,7 +491,7 @@ pub struct Settings {
     /// The maximum number of leases. Default 100,000.
     pub leases_max: usize,
     /// Leases with at least this time to live, in milliseconds, keep their remaining time when the
-    /// leader changes. Shorter leases restart with their full time. Default 5 minutes.
+    /// leader changes. Shorter leases get their full time again once. Default 5 minutes.
     pub long_ttl_ms: u64,
     /// The maximum number of revisions in the replicated history. Default 50,000.
     pub history_revisions_max: u64,

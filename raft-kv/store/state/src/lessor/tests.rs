@@ -313,6 +313,53 @@ fn a_long_lease_keeps_its_remaining_time_when_the_leader_changes() {
     }
 }
 
+/// `Cluster::commit` checks that the lease does not end too early.
+#[test]
+fn repeated_elections_at_most_triple_the_life_of_a_lease() {
+    for ttl_ms in [10_000, 60_000, 600_000] {
+        for term_ms in [1000, 2000, 4000, 9000, 25_000, 50_000] {
+            let mut cluster = Cluster::new(ttl_ms);
+            while cluster.remaining_ms().is_some() {
+                assert!(cluster.now_ms < 3 * ttl_ms, "{ttl_ms} ms, {term_ms} ms");
+
+                cluster.advance_time(100);
+                cluster.commit(usize::MAX);
+                if cluster.now_ms.is_multiple_of(term_ms) {
+                    cluster.change_leader();
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn single_election_causes_no_checkpoint_of_a_lease_that_is_renewed() {
+    let mut cluster = Cluster::new(10_000);
+    cluster.change_leader();
+    for _ in 0..10 {
+        cluster.advance_time_and_commit(4000);
+        assert_eq!(cluster.renew(), Ok(()));
+    }
+    assert_eq!(cluster.commands, 1);
+}
+
+#[test]
+fn renewal_does_not_wait_for_the_checkpoints_of_other_leases() {
+    let all: Vec<_> = (1..=5000).map(|lease| (lease, 10_000)).collect();
+    let mut leases = leases_with_ttls(&all);
+    leases.set_remaining_ms(5000, 9000);
+    let mut lessor = lessor();
+    for elapsed_ms in [0, 5010, 10, 10] {
+        lessor.tick(Some(Term(1)), elapsed_ms, &leases);
+    }
+
+    let renewed = lessor.keep_alive(5000, leases.get(5000).unwrap());
+
+    assert_eq!(renewed, Err(RequestError::Busy));
+    let checkpoint = lessor.next_checkpoint(&leases).unwrap();
+    assert_eq!(checkpoint.leases.last(), Some(&(5000, 10_000)));
+}
+
 /// The new leader would start with the time of the checkpoint.
 #[test]
 fn long_lease_renewal_waits_until_a_checkpoint_records_the_full_ttl() {
@@ -378,9 +425,10 @@ proptest! {
     #[test]
     #[ignore = "slow; use cargo xtask test"]
     fn leader_changes_never_expire_a_lease_early(
+        ttl_ms in prop::sample::select(vec![60_000, Settings::default().long_ttl_ms]),
         steps in prop::collection::vec((0..10_u8, 0..100_u32), 1..100),
     ) {
-        let mut cluster = Cluster::new(Settings::default().long_ttl_ms);
+        let mut cluster = Cluster::new(ttl_ms);
         for (step, number) in steps {
             match step {
                 0..=4 => (0..number).for_each(|_| cluster.advance_time(1000)),
