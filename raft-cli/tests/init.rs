@@ -119,6 +119,13 @@ fn init_writes_complete_directories_with_private_keys() {
 }
 
 #[test]
+fn hosts_may_be_a_list_with_a_final_comma() {
+    let [list, words] = ["raft-cli init 10.0.0.1,10.0.0.2,10.0.0.3,", THREE_SERVERS]
+        .map(|command| Operator::after(command).read("certs/admin/endpoints"));
+    assert_eq!(list, words);
+}
+
+#[test]
 fn failed_command_changes_no_file() {
     let operator = Operator::after("true");
     for (hosts, message) in [

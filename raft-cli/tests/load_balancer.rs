@@ -180,6 +180,17 @@ fn the_steps_that_enable_authentication_also_succeed_in_a_new_cluster() {
     again.assert_exit_code(EXIT_CODE_REJECTED);
 }
 
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn adding_the_user_backup_says_that_it_can_still_save_backups() {
+    let cluster = ClusterBehindBalancer::start();
+
+    let added = cluster.run_as_admin("user add backup --allow r:web/*");
+
+    let said = &added.assert_exit_code(0).stdout;
+    assert!(said.contains("can still save backups"), "{said}");
+}
+
 /// A company's CA may issue any common name, and nobody has granted anything to this one.
 #[test]
 #[ignore = "slow; use cargo xtask test"]

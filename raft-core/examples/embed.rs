@@ -34,6 +34,7 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
     };
     let mut raft = Raft::bootstrap(Config::new(42), identity, members.expect("three voters"))
         .expect("valid settings");
+
     let mut log = Vec::<Entry>::new();
     let mut applied = Vec::new();
     let mut waiting: BTreeMap<LogId, Sender<LogId>> = BTreeMap::new();
@@ -51,10 +52,12 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
             Ok(Input::Stop) => return applied,
             Err(_) => {}
         }
+
         if Instant::now() >= tick_at {
             raft.tick(1);
             tick_at = Instant::now() + Duration::from_millis(2);
         }
+
         while let Some(effect) = raft.next_effect() {
             match effect {
                 Effect::Send(envelope) => {

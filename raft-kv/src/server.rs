@@ -84,8 +84,11 @@ impl Server {
 
     /// Looks for new certificates in [`tls_dir`](crate::NodeConfig::tls_dir) now. The node also
     /// does it every ten seconds.
-    pub async fn reload_certificates(&self) {
-        self.0.control().reload_certificates().await;
+    ///
+    /// # Errors
+    /// If the files cannot be used. The node then keeps its previous certificates.
+    pub async fn reload_certificates(&self) -> std::io::Result<()> {
+        self.0.control().reload_certificates().await
     }
 
     /// Reports that the application cannot write a file of its own, such as an audit log. For 15 s,

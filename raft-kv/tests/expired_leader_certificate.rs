@@ -20,7 +20,7 @@ async fn a_leader_whose_certificate_has_expired_is_replaced() {
 
     nodes.ca.lifetime = Some(Duration::from_secs(5));
     nodes.ca.node(old);
-    nodes.running[&old].reload_certificates().await;
+    nodes.running[&old].reload_certificates().await.unwrap();
     let mut view = nodes.running[&old].watch_cluster();
     let is_replaced = view.wait_for(|view| view.leader.is_some_and(|now| now.0 != old));
     with_timeout(is_replaced).await.unwrap();
@@ -36,7 +36,7 @@ async fn a_leader_whose_certificate_has_expired_is_replaced() {
 
     nodes.ca.lifetime = None;
     nodes.ca.node(old);
-    nodes.running[&old].reload_certificates().await;
+    nodes.running[&old].reload_certificates().await.unwrap();
     let status = with_timeout(nodes.running[&old].status()).await.unwrap();
     assert!(
         !status.problems_text().contains("cannot connect"),

@@ -139,7 +139,7 @@ async fn a_setting_or_a_ca_that_only_one_node_has_is_reported() {
     let trust = async |id: u64, authorities: [&str; 2]| {
         let file = nodes.certificates(&format!("node-{id}")).join("ca.crt");
         replace(&file, &authorities.concat());
-        nodes.running[&id].reload_certificates().await;
+        nodes.running[&id].reload_certificates().await.unwrap();
     };
 
     let expected = "common_name_users differs: it is off at nodes 2, 3, and it is on at node 1";

@@ -112,7 +112,7 @@ impl Nodes {
     /// Makes all running nodes reload their certificates at once.
     async fn reload_certificates(&self) {
         for server in self.running.values() {
-            server.reload_certificates().await;
+            server.reload_certificates().await.unwrap();
         }
     }
 
@@ -220,6 +220,11 @@ async fn a_running_cluster_migrates_to_tls_and_rotates_its_certificates_and_ca()
     }
     nodes.ca.user("web");
     nodes.reload_certificates().await;
+    // A file that cannot be used is an error.
+    let file = nodes.certificates("node-1").join("ca.crt");
+    replace(&file, "no certificate");
+    let error = nodes.running[&1].reload_certificates().await.unwrap_err();
+    assert!(error.to_string().contains("ca.crt"), "{error}");
     // A new CA: trust it, use it, and then forget the old one. It replaces files in the same
     // directories.
     let new = Authority::new(&nodes.certificates(""));

@@ -93,7 +93,9 @@ impl Client {
     }
 
     /// Waits until the locks that were dropped are released, and then ends the session
-    /// of this client, unless it has open requests. Takes at most the client's timeout.
+    /// of this client, unless it has open requests. Takes at most the client's timeout. A lock that
+    /// could not be released by then ends with its lease. [`Lock::release`](crate::Lock::release)
+    /// reports that.
     ///
     /// Call this before the application exits. Otherwise a lock that was just dropped may stay held
     /// until its lease expires. Locks that have not been dropped are not affected.

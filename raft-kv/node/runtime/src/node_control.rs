@@ -144,8 +144,11 @@ impl<P: Protocol> NodeControl<P> {
 
     /// Reloads the certificates in [`tls_dir`](crate::NodeConfig::tls_dir) if they have changed.
     /// The node also checks for changes every ten seconds.
-    pub async fn reload_certificates(&self) {
-        self.node.security.reload_certificates().await;
+    ///
+    /// # Errors
+    /// If the files cannot be used. The node then keeps its previous certificates.
+    pub async fn reload_certificates(&self) -> std::io::Result<()> {
+        self.node.security.reload_certificates().await
     }
 
     /// Reports that your application cannot write one of its own files, such as an audit log. For

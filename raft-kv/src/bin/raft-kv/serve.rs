@@ -105,7 +105,7 @@ async fn run_node(settings: Settings) -> Result<(), Failure> {
             () = &mut stdin_ended, if !is_stopping => None,
             () = wait_for_reload_signal(&mut reload_signal) => {
                 // Reload in a task, because the disk may hang, and the node must still react to
-                // signals.
+                // signals. The node logs a failure itself.
                 let server = server.clone();
                 tokio::spawn(async move { server.reload_certificates().await });
                 continue;

@@ -131,10 +131,12 @@ async fn close_log_within(
         Ok(Ok(Ok(()))) => Exit::Stopped,
         // A full disk still allows a clean stop, because the entries that did not fit were never
         // acknowledged.
-        Ok(Ok(Err(error @ (CloseError::Full { .. } | CloseError::NotCompacted { .. })))) => {
+        Ok(Ok(Err(error @ CloseError::Full { .. }))) => {
             warn!(%error, "stopped on a full disk");
             Exit::Stopped
         }
+        // The next start compacts the log.
+        Ok(Ok(Err(CloseError::NotCompacted { .. }))) => Exit::Stopped,
         Ok(Ok(Err(error))) => Exit::Log(error.to_string()),
         Ok(Err(_)) => Exit::Log("the thread that writes the log has stopped".into()),
         Err(_) => Exit::Log(format!(

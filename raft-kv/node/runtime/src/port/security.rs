@@ -351,9 +351,18 @@ impl NodeSecurity {
     }
 
     /// Loads new certificates, if there are any.
-    pub async fn reload_certificates(&self) {
-        if let Some(certificates) = &self.certificates {
-            certificates.clone().reload().await;
+    ///
+    /// # Errors
+    /// If the files cannot be used.
+    pub async fn reload_certificates(&self) -> std::io::Result<()> {
+        let Some(certificates) = &self.certificates else {
+            return Ok(());
+        };
+
+        certificates.clone().reload().await;
+        match certificates.reload_problem() {
+            Some(problem) => Err(std::io::Error::other(problem.to_string())),
+            None => Ok(()),
         }
     }
 
