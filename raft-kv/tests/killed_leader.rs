@@ -1,4 +1,4 @@
-//! Three processes of the server, whose leader is killed.
+//! Three processes of the server, whose leader is killed or frozen.
 
 use raft_kv::api::KeyRange;
 
@@ -36,4 +36,24 @@ async fn acknowledged_writes_survive_a_killed_leader() {
 
         cluster.local.start(leader).unwrap();
     }
+}
+
+/// With this election timeout, even a busy machine does not blur the early election.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn frozen_leader_is_presumed_dead_before_the_election_timeout() {
+    let mut cluster = Processes::new(3);
+    cluster.local.customize(|_, command| {
+        command.env("RAFT_KV_ELECTION_TIMEOUT", "5s");
+    });
+    let mut cluster = cluster.started().await;
+    let [leader, follower] = cluster.leader_and_follower().await;
+    let client = cluster.client();
+    client.put("before", "").await.unwrap();
+
+    cluster.local.node(leader).unwrap().pause().unwrap();
+
+    client.put("after", "").await.unwrap();
+    let line = cluster.wait_for_log_line(follower, "presuming that it is dead");
+    assert!(line.contains(&format!("node {leader}")), "{line}");
 }

@@ -42,6 +42,29 @@ async fn new_leader_has_applied_all_acknowledged_commands() {
     }
 }
 
+/// The followers would presume a frozen leader dead after 1.5 s.
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn busy_leader_keeps_leading_until_the_election_timeout() {
+    for has_ports in [true, false] {
+        let mut cluster = Cluster::new(3);
+        cluster.configure(|config| config.election_timeout = Duration::from_secs(5));
+        if has_ports {
+            use_ports(&mut cluster);
+        }
+        let nodes = cluster.start_all(CounterNode::start).await.unwrap();
+        let leader = node_by_id(&nodes, cluster.leader().await.unwrap()).timeout(WAIT_TIMEOUT);
+        leader.apply(1).await.unwrap();
+        let term = leader.status().await.unwrap().term;
+
+        let block_node_loop = |_: &_| std::thread::sleep(Duration::from_millis(2500));
+        leader.read_local(block_node_loop).await.unwrap();
+
+        leader.apply(1).await.unwrap();
+        assert_eq!(leader.status().await.unwrap().term, term);
+    }
+}
+
 #[tokio::test]
 async fn target_of_a_transfer_leads_when_the_call_returns() {
     let (cluster, nodes) = start_counter_cluster(3).await;

@@ -107,6 +107,8 @@ marks! {
     WipedKeptOut,
     /// A process was suspended for longer than the election timeout.
     LongPause,
+    /// A follower presumed that a silent leader was dead, before its election timeout.
+    LeaderSilent,
     /// A leader stepped down because its disk hung.
     StalledLeader,
     /// A leader applied entries before its own disk had them.

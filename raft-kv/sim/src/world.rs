@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_core::{FetchJob, HardState};
+use raft_core::{FetchJob, HardState, NodeId};
 use raft_node_replica::Lane;
 
 use crate::app::{App, Effect, LocalRequest, SimContext};
@@ -69,6 +69,12 @@ pub(crate) enum Event {
         host: usize,
         epoch: u64,
         channel: Channel,
+    },
+    /// The handshake with which a node checks the process of another one would end now.
+    ProcessChecked {
+        host: usize,
+        epoch: u64,
+        peer: NodeId,
     },
     /// A connection request arrives.
     DialArrived { link: LinkId },
@@ -299,6 +305,10 @@ impl<A: App> World<A> {
                 self.redial(host, epoch, channel);
                 Ok(())
             }
+            Event::ProcessChecked { host, epoch, peer } => {
+                self.end_process_check(host, epoch, peer);
+                Ok(())
+            }
             Event::DialArrived { link } => {
                 self.dial_arrived(link);
                 Ok(())
@@ -330,6 +340,7 @@ impl<A: App> World<A> {
             | Event::DiskIdle { host, .. }
             | Event::CloseLog { host, .. }
             | Event::SendDelayed { host, .. }
+            | Event::ProcessChecked { host, .. }
             | Event::Redial { host, .. } => *host,
             Event::Deliver { link, to: side, .. } | Event::Timer { link, side } => {
                 let endpoint = self

@@ -69,6 +69,9 @@ pub enum Action<B: Backend, W, R> {
     UpdatePeerAddresses(NodeAddresses),
     /// Close the connections to this node, and open them again.
     Reconnect(NodeId),
+    /// Open a new connection to this node, and close it again. If the node answers or refuses the
+    /// handshake, pass [`PeerEvent::ProcessAnswered`](crate::PeerEvent::ProcessAnswered).
+    CheckProcess(NodeId),
     /// The committed membership has changed: send the addresses of its members to the clients.
     AnnounceMembers(CommittedMembers),
     /// A command was applied.
@@ -383,6 +386,13 @@ pub enum Notice {
         from: MemberId,
         /// Why the core rejected the message.
         reason: Rejected,
+    },
+    /// The leader is presumed dead, because neither its connections nor a new one show any life.
+    LeaderSilent {
+        /// The leader.
+        node: NodeId,
+        /// For how long it has sent nothing, in milliseconds.
+        silent_ms: u64,
     },
     /// A follower could not be sent a snapshot. The leader tries again, after a longer pause each
     /// time.

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use raft_core::{Identity, Index, NodeId};
 use raft_net_tcp::advanced::Secured;
 use raft_net_tcp::{BindError, Listener};
-use raft_node_client::RuntimeThread;
+use raft_node_client::{RuntimeThread, paused_runtime};
 use raft_node_disk::{
     BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch_entries,
     output_hashes_file,
@@ -288,10 +288,11 @@ impl<S: Service> PortSettings<S> {
                 .set_members(replica.identity().member, raft.membership());
         }
 
-        // A custom transport needs no handshake thread, because the application secures its streams.
-        let handshakes = match config.transport {
-            Some(_) => None,
-            None => Some(handshake_thread::shared_thread().map_err(StartError::Thread)?),
+        // A test's paused clock cannot wait for another thread.
+        let handshakes = if config.transport.is_some() && paused_runtime().is_some() {
+            None
+        } else {
+            Some(handshake_thread::shared_thread().map_err(StartError::Thread)?)
         };
         let runtime = handshakes.as_ref().map(|thread| thread.runtime.clone());
         let transport = self.security.transport.clone();

@@ -105,6 +105,43 @@ impl<A: App> World<A> {
         self.report_connections(host);
     }
 
+    /// Lets the three round trips of a handshake pass. The simulator opens no connection for it.
+    pub(crate) fn begin_process_check(&mut self, host: usize, peer: NodeId) {
+        let Some(to) = self.host_of_peer(host, peer) else {
+            return;
+        };
+
+        let (here, there) = (Endpoint::Host(host), Endpoint::Host(to));
+        let mut delay = Duration::ZERO;
+        for route in [(here, there), (there, here)].repeat(3) {
+            delay += self.draw_latency() + self.net.delays.get(&route).copied().unwrap_or_default();
+        }
+
+        let epoch = self.hosts[host].epoch;
+        self.events
+            .schedule_in(delay, Event::ProcessChecked { host, epoch, peer });
+    }
+
+    /// Reports an answer if the peer's process runs, and packets pass in both directions.
+    pub(crate) fn end_process_check(&mut self, host: usize, epoch: u64, peer: NodeId) {
+        let Some(to) = self.host_of_peer(host, peer) else {
+            return;
+        };
+
+        let (here, there) = (Endpoint::Host(host), Endpoint::Host(to));
+        let is_cut = self.net.is_cut(here, there) || self.net.is_cut(there, here);
+        let runs = self.hosts[to].process.is_some() && !self.hosts[to].paused;
+        if runs && !is_cut && self.hosts[host].epoch == epoch {
+            self.queue_peer_event(host, PeerEvent::ProcessAnswered { peer });
+        }
+    }
+
+    fn host_of_peer(&self, host: usize, peer: NodeId) -> Option<usize> {
+        let process = self.hosts[host].process.as_ref()?;
+        let to = host_at(&process.peers.get(&Channel::messages(peer))?.address)?;
+        (to < self.hosts.len()).then_some(to)
+    }
+
     /// Tells a node which nodes it is connected to.
     pub(crate) fn report_connections(&mut self, host: usize) {
         let Some(process) = &mut self.hosts[host].process else {

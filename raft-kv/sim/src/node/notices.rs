@@ -74,6 +74,7 @@ impl<A: App> World<A> {
                 self.hit_mark(Mark::Joined);
                 self.rejoined(host);
             }
+            Notice::LeaderSilent { .. } => self.hit_mark(Mark::LeaderSilent),
             Notice::MemberStarted { .. } => self.hit_mark(Mark::UnstartedMemberBound),
             Notice::PartsRepaired { .. } => self.hit_mark(Mark::ValuesRepaired),
             Notice::ReplacingVoter { voter, .. } => return self.check_replacement(host, *voter),

@@ -387,9 +387,8 @@ impl<A: App> World<A> {
         let fresh = process.replica.backend_mut().take_newly_applied();
         let now = self.events.now();
         for entry in &fresh {
-            let leader = self.checks.leader(entry.at.term);
             let command = entry.command.as_ref();
-            self.app.on_entry_applied(now, entry.at, command, leader);
+            self.app.on_entry_applied(now, entry.at, command);
         }
         fresh
     }
@@ -499,6 +498,7 @@ impl<A: App> World<A> {
             Action::RetireSegments => return self.retire_segments(host),
             Action::UpdatePeerAddresses(nodes) => self.update_peers(host, nodes),
             Action::Reconnect(node) => self.reconnect(host, node),
+            Action::CheckProcess(node) => self.begin_process_check(host, node),
             Action::AnnounceMembers(members) => {
                 return self.with_app_and_replica(host, |app, replica, sim| {
                     app.members_changed(replica, members.for_clients(), sim);

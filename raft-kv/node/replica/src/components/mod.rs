@@ -14,6 +14,7 @@ pub(crate) mod defragment;
 pub(crate) mod disk_and_cpu_delays;
 pub(crate) mod divergence_check;
 pub(crate) mod fetch_server;
+pub(crate) mod leader_silence;
 pub(crate) mod local_node;
 pub(crate) mod log_repair;
 pub(crate) mod membership_announcer;

@@ -49,6 +49,8 @@ pub enum PeerEvent {
     Disconnected { from: MemberId },
     /// This node's attempt to connect to a peer has failed.
     Unreachable { peer: NodeId },
+    /// A peer has answered the connection of an [`Action::CheckProcess`](crate::Action::CheckProcess).
+    ProcessAnswered { peer: NodeId },
     /// This node's connection for bulk data to a peer has ended, or could not be opened.
     BulkConnectionLost { peer: NodeId },
 }
@@ -355,6 +357,11 @@ impl PeerEvent {
             Self::Message { from, message } => replica.receive_message(from, message),
             Self::Disconnected { from } => replica.on_peer_disconnected(from),
             Self::Unreachable { peer } => replica.peer_unreachable(peer),
+            Self::ProcessAnswered { peer } => {
+                replica
+                    .leader_silence
+                    .record_answer(peer, &replica.pings, &replica.local);
+            }
             Self::BulkConnectionLost { peer } => replica.bulk_connection_lost(peer),
         }
     }
@@ -437,6 +444,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// connection's handshake.
     pub fn receive_message(&mut self, from: MemberId, message: PeerMessage) {
         self.standing.record_peer_message(&self.local);
+        self.leader_silence
+            .record_message(from.node, &self.pings, &self.local);
+
         match message {
             PeerMessage::Raft(envelope) => self.receive(envelope),
             PeerMessage::Bootstrap(message) => self.receive_bootstrap(from, message),
@@ -556,6 +566,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Handles the end of a peer's connection, which usually means that its process has ended. If
     /// the peer is the leader, the election timeout is shortened.
     pub fn on_peer_disconnected(&mut self, from: MemberId) {
+        self.leader_silence.record_disconnect(from.node);
+
         // A live leader needs a few round trips to connect again, and then sends its next
         // heartbeat. If its process has ended, `peer_unreachable` cuts this wait short.
         let config = &self.local.config.core;

@@ -41,6 +41,7 @@ use crate::components::corruption_repair::CorruptionRepair;
 use crate::components::disk_and_cpu_delays::LocalDelays;
 use crate::components::divergence_check::DivergenceCheck;
 use crate::components::fetch_server::FetchServer;
+use crate::components::leader_silence::LeaderSilence;
 use crate::components::local_node::ClusterPhase;
 use crate::components::log_repair::LogRepair;
 use crate::components::membership_announcer::MembershipAnnouncer;
@@ -96,6 +97,7 @@ pub struct Replica<B: Backend, W, R> {
     wiped: WipedMembers,
     upgrade: VersionUpgrade,
     pings: Pings,
+    leader_silence: LeaderSilence,
     log_ends: RecentLogEnds,
     standbys: VoterReplacer,
     preferred_leader: PreferredLeader,

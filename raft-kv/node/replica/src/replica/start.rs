@@ -19,6 +19,7 @@ use super::{
 };
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::components::divergence_check::replay::ReplayCheck;
+use crate::components::leader_silence::LeaderSilence;
 use crate::components::local_node::{ClusterPhase, LocalNode, MemberState};
 use crate::components::membership_announcer::publish_committed_membership;
 use crate::components::voter_health::RecentLogEnds;
@@ -350,6 +351,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             wiped: WipedMembers::default(),
             upgrade: VersionUpgrade::new(backend.release()),
             pings: Pings::default(),
+            leader_silence: LeaderSilence::default(),
             log_ends: RecentLogEnds::default(),
             standbys: VoterReplacer::default(),
             preferred_leader: PreferredLeader::default(),

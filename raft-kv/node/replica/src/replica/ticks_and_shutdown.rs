@@ -48,6 +48,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.bind_unstarted_members();
 
         let Self { local, actions, .. } = self;
+        self.leader_silence.tick(&self.pings, local, actions);
         self.snapshot_announcements.tick(local, actions);
         self.fetch_requester.tick(elapsed_ticks);
         self.log_repair
@@ -89,6 +90,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         local
             .ticks_until_deadline()
             .min(self.reads.ticks_until_deadline())
+            .min(self.leader_silence.ticks_until_deadline(&self.pings, local))
             .min(self.membership_announcer.ticks_until_announcement(local))
             .min(
                 self.upgrade

@@ -127,6 +127,14 @@ pub struct ObservedState {
     pub has_caught_up: bool,
 }
 
+impl ObservedState {
+    /// Whether the node has learned of a leader, which it then announces to its clients.
+    pub fn has_new_leader_since(&self, previous: &Self) -> bool {
+        let knew_leader = previous.hears_leader && previous.header.term == self.header.term;
+        self.hears_leader && !knew_leader
+    }
+}
+
 impl<A: Admit> Admission<'_, A> {
     /// Authorizes and validates a request. For a write, `encoded` is the encoded command.
     pub fn admit(

@@ -271,10 +271,9 @@ impl<S: Service> Clients<S> {
         self.connection_limit.set_lease_count(polled.lease_count);
         self.publish_rules(polled.rules, polled.access);
 
-        let knew_leader = previous.hears_leader && previous.header.term == observed.header.term;
         let may_announce = replica.may_announce_addresses();
         let could_announce = self.may_announce.swap(may_announce, Ordering::Relaxed);
-        if (observed.hears_leader && !knew_leader) || (may_announce && !could_announce) {
+        if observed.has_new_leader_since(&previous) || (may_announce && !could_announce) {
             self.repeat_announcement();
         }
     }

@@ -36,6 +36,7 @@ impl<S: Service> NodeLoop<S> {
                     tracing::error!(%error, "cannot connect to peers");
                 }
             }
+            Action::CheckProcess(node) => self.node.peers.check_process(node),
             Action::AnnounceMembers(members) => self.on_members_committed(members),
             Action::WriteApplied { waiter, at, output } => {
                 waiter.complete(self.response_header(), Ok((at, output)));

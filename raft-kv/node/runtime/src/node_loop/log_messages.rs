@@ -44,6 +44,9 @@ pub(super) fn log_notice(notice: &Notice, advisor: Advisor) {
         Notice::MessageRejected { from, reason } => {
             debug!(%from, why = %reason, "ignored a peer's message");
         }
+        Notice::LeaderSilent { node, silent_ms } => warn!(
+            "the leader, node {node}, has been silent for {silent_ms} ms, and does not answer a new connection; presuming that it is dead"
+        ),
         Notice::ClusterFormed { cluster } => info!(%cluster, "cluster ready"),
         Notice::PartsRepaired { count } => {
             info!(

@@ -53,6 +53,7 @@ impl ConnectionSource {
         let address = config.advertise.as_ref().unwrap_or(&config.listen);
         dialer.handshake.set_advertised_address(address.clone());
 
+        let _entered = dialer.runtime.enter();
         let policy = dialer.handshake.clone();
         Ok(Listener::from_tunnels(
             transport.attach()?,

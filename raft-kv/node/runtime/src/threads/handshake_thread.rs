@@ -1,7 +1,8 @@
 //! The thread for handshakes and health checks.
 //!
 //! A TLS handshake takes half a millisecond of CPU time. A thousand clients that connect at the
-//! same moment must not delay heartbeats.
+//! same moment must not delay heartbeats. And a leader whose node loop is busy must still answer
+//! handshakes, because its followers then know that it is alive.
 //!
 //! All nodes of a process share the thread. It ends with the last of them, so each node has to end
 //! its own tasks.

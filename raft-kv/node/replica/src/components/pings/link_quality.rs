@@ -86,6 +86,10 @@ impl LinkQuality {
         self.last_probe == ProbeOutcome::Lost
     }
 
+    pub(super) fn round_trip_ms(&self) -> u64 {
+        self.round_trip_ms
+    }
+
     /// The round-trip time, if it has been too long for a while.
     pub(super) fn slow_round_trip_ms(&self) -> Option<u64> {
         (self.late_pongs >= LATE_PONGS_MIN).then_some(self.round_trip_ms)

@@ -83,6 +83,13 @@ impl Pings {
         Some(self.awake_ms - self.peers.get(&member)?.responded_at_ms)
     }
 
+    /// The round-trip time of the newest ping to `node`. `None` before its first pong.
+    pub(crate) fn round_trip_ms(&self, node: NodeId) -> Option<u64> {
+        let (_, peer) = self.peers.iter().find(|(member, _)| member.node == node)?;
+        peer.acked_ping_sent_ms?;
+        Some(peer.link.round_trip_ms())
+    }
+
     /// Advances the clock, and returns whether the next pings are due.
     pub(crate) fn tick(&mut self, elapsed_ticks: u32, local: &LocalNode) -> bool {
         // Cap the time at twice the longest sleep. A sleep always ends slightly late, so only a
