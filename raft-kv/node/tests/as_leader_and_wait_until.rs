@@ -12,7 +12,7 @@ use raft_node::testing::Cluster;
 use raft_node::{Exit, NodeError, NodeId, Replicated};
 use tokio::sync::mpsc;
 
-use crate::helpers::{CounterNode, node_by_id, start_counter_cluster, with_timeout};
+use crate::helpers::{CounterNode, SHORT_TIMEOUT, node_by_id, start_counter_cluster, with_timeout};
 use job_queue::{Command, Queue, now_ms};
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn wait_until_survives_a_burst_of_commands_and_a_snapshot_install() {
 #[tokio::test]
 async fn wait_until_fails_on_timeout_or_when_the_node_stops() {
     let (_cluster, nodes) = start_counter_cluster(1).await;
-    let with_short_timeout = nodes[0].timeout(Duration::from_millis(20));
+    let with_short_timeout = nodes[0].timeout(SHORT_TIMEOUT);
     let waited = with_short_timeout.wait_until(|_| false).await;
     assert!(matches!(waited, Err(NodeError::ConditionNotMet(_))));
 

@@ -327,7 +327,10 @@ mod tests {
 
     #[test]
     fn only_a_quorum_of_followers_deposes_the_leader() {
-        for (suspicious, term) in [(&[1][..], 1), (&[1, 2], 2)] {
+        for (suspicious, role) in [
+            (&[1][..], RoleName::PreCandidate),
+            (&[1, 2], RoleName::Leader),
+        ] {
             let mut cluster = Cluster::new();
             cluster.dead_node = Some(LEADER);
             for &index in suspicious {
@@ -338,7 +341,7 @@ mod tests {
             cluster.follower().tick(CAMPAIGN_DELAY_TICKS + 1);
             cluster.settle();
 
-            assert_eq!(cluster.follower().term().0, term);
+            assert_eq!(cluster.follower().role(), role);
         }
     }
 }
