@@ -70,7 +70,7 @@
 //! | [`propose`] | clients want to replicate commands |
 //! | [`read`] | a client wants a linearizable read |
 //! | [`change_membership`], [`transfer_leadership`] | an operator wants a change |
-//! | [`Raft::leader_presumed_dead`] | the leader's connection has closed, so an election may start early (optional) |
+//! | [`Raft::leader_presumed_dead`] | the leader seems dead, for example because its connection has closed, so an election may start early (optional) |
 //!
 //! That is all that a driver needs. The optional modules [`health`], [`repair`] and [`tuning`] are
 //! for full, slow and corrupt disks, and for the last milliseconds.

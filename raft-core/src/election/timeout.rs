@@ -18,7 +18,7 @@ pub(crate) struct ElectionTimer {
     pub(crate) deadline: u64,
     /// The tick at which this node last heard from the leader.
     pub(crate) leader_heard_at: u64,
-    /// Whether the driver has lost its connection to the leader since `leader_heard_at`.
+    /// Whether the driver has presumed the leader dead since `leader_heard_at`.
     pub(crate) is_leader_disconnected: bool,
     /// Whether this node has voted for another candidate, and since then neither heard a leader nor
     /// reached its own election timeout.
@@ -92,10 +92,10 @@ impl Raft {
             + u32::from(self.usability.is_unusable())
     }
 
-    /// Starts an election soon, because the driver has lost its connection to the leader.
+    /// Starts an election soon, because the driver presumes that the leader is dead.
     ///
-    /// Until it hears the leader again, this node also grants pre-votes. Only a quorum that has
-    /// lost its connections can depose the leader in this way.
+    /// Until it hears the leader again, this node also grants pre-votes. Only a quorum that
+    /// presumes the same can depose the leader in this way.
     pub(crate) fn on_leader_presumed_dead(&mut self, least_ticks: u32) {
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.election_timer.is_leader_disconnected = true;

@@ -47,7 +47,7 @@ const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing
 /// In a directory, each file is a value, and its key is PREFIX and its path. A file with one line
 /// of text (UTF-8 without control characters other than tabs) loses its byte order mark and its
 /// line ending. Every other file is stored exactly. Names that begin with .git are skipped, and so
-/// is what the ignore rules of a Git checkout match, even if it is committed. A symbolic link is an
+/// is what Git's ignore rules match, even if committed or outside a checkout. A symbolic link is an
 /// error, because a commit could point it at a secret. So is an empty directory, which is usually a
 /// submodule that was not checked out.
 ///

@@ -98,6 +98,17 @@ fn a_late_response_counts_while_the_replacement_is_not_open() {
 }
 
 #[test]
+fn a_silent_connection_through_another_node_is_closed_without_a_replacement() {
+    let (mut script, [leader, ..]) = connected_to_all();
+    script.machine.set_forwarded(leader);
+    script.put(20_000);
+
+    script.advance(6000);
+
+    assert_eq!(script.disconnects, [leader]);
+}
+
+#[test]
 fn a_silent_connection_is_closed_if_its_replacement_fails() {
     let (mut script, [leader, ..]) = connected_to_all();
     script.put(20_000);

@@ -61,7 +61,7 @@ pub struct NodeConfig {
     pub join: bool,
     /// The minimum election timeout. A follower that hears from no leader starts an election after
     /// a random time between this and twice as much. If the leader does not even answer a new
-    /// connection, that can happen after 30 % of it. A multiple of 10 ms. Default 1 s.
+    /// connection, that can happen sooner. A multiple of 10 ms. Default 1 s.
     pub election_timeout: Duration,
     /// The interval of a leader's heartbeats. At most a third of the election timeout. Default 100
     /// ms.

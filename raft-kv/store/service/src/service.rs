@@ -95,7 +95,7 @@ impl<M: HoldsStore> KvService<M> {
     }
 
     /// Serves a read from memory, or passes it to a background thread. Returns the read if it must
-    /// wait, which happens only to the renewal of a long lease: the state must first record the
+    /// wait, which happens only to a renewal after a checkpoint: the state must first record the
     /// lease's full time.
     pub(crate) fn serve_or_defer_read(
         &self,

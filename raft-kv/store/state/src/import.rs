@@ -71,7 +71,7 @@ impl StoreImport {
         Ok(())
     }
 
-    /// Adds a lease. A short lease restarts with its full time to live, as after a leader change.
+    /// Adds a lease. A short lease restarts with its full time to live.
     ///
     /// # Errors
     /// If the lease exists already, or exceeds a limit of the store.

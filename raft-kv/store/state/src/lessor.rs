@@ -65,6 +65,8 @@ pub(super) struct Lessor {
     retry_expiry_at_ms: u64,
     /// The remaining times of leases that wait for the next checkpoints, in milliseconds.
     awaiting_checkpoint: BTreeMap<LeaseId, u64>,
+    /// Where the next checkpoint continues among them, so that high ids get their turn too.
+    next_checkpoint_from: LeaseId,
     /// The full times of leases whose renewal waits for a checkpoint. They go first.
     awaiting_full_time: BTreeMap<LeaseId, u64>,
     /// The last proposed checkpoint, until it is applied. Only one is pending at a time, so the
@@ -131,6 +133,7 @@ impl Lessor {
             expiring: BTreeMap::new(),
             retry_expiry_at_ms: 0,
             awaiting_checkpoint: BTreeMap::new(),
+            next_checkpoint_from: 0,
             awaiting_full_time: BTreeMap::new(),
             pending_checkpoint: LeaseCheckpoint::default(),
             retry_checkpoint_at_ms: 0,
@@ -245,7 +248,14 @@ impl Lessor {
     pub(super) fn next_checkpoint(&mut self, leases: &Leases) -> Option<LeaseCheckpoint> {
         if self.pending_checkpoint.leases.is_empty() {
             let renewed = std::iter::from_fn(|| self.awaiting_full_time.pop_first());
-            let others = std::iter::from_fn(|| self.awaiting_checkpoint.pop_first());
+            let others = std::iter::from_fn(|| {
+                let mut later = self.awaiting_checkpoint.range(self.next_checkpoint_from..);
+                let (&id, _) = later
+                    .next()
+                    .or(self.awaiting_checkpoint.first_key_value())?;
+                self.next_checkpoint_from = id;
+                self.awaiting_checkpoint.remove_entry(&id)
+            });
             let next: BTreeMap<_, _> = renewed.chain(others).take(CHECKPOINT_LEASES_MAX).collect();
             self.pending_checkpoint = LeaseCheckpoint {
                 granted_until_index: leases.last_grant_index(next.keys().copied()),

@@ -373,7 +373,7 @@ impl Store {
 
     /// Renews a lease and returns its time to live in milliseconds. The caller must have confirmed,
     /// after it received the request, that this node leads in the term `leading` (thesis §6.4).
-    /// Renewals are not replicated. A new leader restarts the lease with its full time.
+    /// Renewals are not replicated. A new leader restarts the lease with the time in the state.
     ///
     /// # Errors
     /// [`KvError::NoSuchLease`], or [`RequestError::ReadFailed`] if this node does not track the
@@ -491,7 +491,7 @@ pub struct Settings {
     /// The maximum number of leases. Default 100,000.
     pub leases_max: usize,
     /// Leases with at least this time to live, in milliseconds, keep their remaining time when the
-    /// leader changes. Shorter leases get their full time again once. Default 5 minutes.
+    /// leader changes. Shorter leases usually get their full time again. Default 5 minutes.
     pub long_ttl_ms: u64,
     /// The maximum number of revisions in the replicated history. Default 50,000.
     pub history_revisions_max: u64,

@@ -3,14 +3,14 @@
 //! Idle connections have few pings, so silence counts only after a request. A node that is alive
 //! then sends at least a ping each second. If all nodes are silent, they have probably stalled
 //! together, and thousands of new handshakes and streams would only make that worse. So the client
-//! waits longer, and then keeps the silent connection until a new one is open. Its response may
-//! still come first.
+//! waits longer, and then keeps the silent connection until its attempt to open a new one has
+//! ended. The response may still come first.
 
 use std::time::Duration;
 
 use raft_node_protocol::Protocol;
 
-use super::endpoint::{Endpoint, EndpointIndex, LinkState};
+use super::endpoint::{Endpoint, EndpointIndex, LinkState, Route};
 use super::{ConnectionId, Extension, Machine, Output, Time};
 use crate::failure::EndpointState;
 
@@ -109,7 +109,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
 
         endpoint.replace_at = replace_at;
-        if now >= replace_at && endpoint.replacement.is_none() {
+        if now < replace_at || endpoint.replacement.is_some() {
+            return;
+        }
+
+        // A replacement is dialed directly, which has not worked for this node.
+        if endpoint.route == Route::Forwarded {
+            self.close_silent_connection(now, index);
+        } else {
             endpoint.replacement = Some(connection);
             self.outputs.push_back(Output::Connect {
                 connection,

@@ -69,7 +69,7 @@ struct Silence {
 impl LeaderSilence {
     /// Records any message from a verified peer.
     pub(crate) fn record_message(&mut self, from: NodeId, pings: &Pings, local: &LocalNode) {
-        self.learn_from_return(from, pings, local);
+        self.learn_from_return(from, pings.awake_ms, pings, local);
         if let Some(watched) = &mut self.watched
             && watched.node == from
         {
@@ -79,7 +79,11 @@ impl LeaderSilence {
 
     /// Records that a peer has answered the connection of an [`Action::CheckProcess`].
     pub(crate) fn record_answer(&mut self, from: NodeId, pings: &Pings, local: &LocalNode) {
-        self.learn_from_return(from, pings, local);
+        // The round trips of the handshake were no silence.
+        let handshake_ms = handshake_ms(from, pings).unwrap_or_default();
+        let returned_at_ms = pings.awake_ms.saturating_sub(handshake_ms);
+        self.learn_from_return(from, returned_at_ms, pings, local);
+
         if let Some(watched) = &mut self.watched
             && watched.node == from
             && matches!(watched.stage, Stage::Checking { .. })
@@ -100,16 +104,19 @@ impl LeaderSilence {
         }
     }
 
-    fn learn_from_return(&mut self, node: NodeId, pings: &Pings, local: &LocalNode) {
+    fn learn_from_return(&mut self, node: NodeId, at_ms: u64, pings: &Pings, local: &LocalNode) {
         let Some(missed) = self.missed.filter(|missed| missed.node == node) else {
             return;
         };
         self.missed = None;
 
         // After two election timeouts, any follower would have campaigned. That was a real failure.
-        let silent_ms = pings.awake_ms - missed.since_ms;
-        if silent_ms < ticks_to_millis(local.timeouts_to_ticks(2)) {
-            self.longest_ms = silent_ms.max(self.usual_ms(pings, local));
+        let silent_ms = at_ms.saturating_sub(missed.since_ms);
+        let timeout_ms = ticks_to_millis(local.timeouts_to_ticks(1));
+        if silent_ms < 2 * timeout_ms {
+            // At half of the timeout, the alarm already comes no sooner than an ordinary election.
+            let longest_ms = silent_ms.max(self.usual_ms(pings, local));
+            self.longest_ms = longest_ms.min(timeout_ms / 2);
             self.longest_ended_at_ms = pings.awake_ms;
         }
     }
@@ -165,8 +172,7 @@ impl LeaderSilence {
             Stage::Heard => Some(pings.awake_ms),
             Stage::Silent { since_ms } => Some(since_ms + self.usual_ms(pings, local)),
             Stage::Checking { since_ms } => {
-                let handshake_ms = HANDSHAKE_ROUND_TRIPS * pings.round_trip_ms(node)?;
-                Some(since_ms + 2 * self.usual_ms(pings, local) + handshake_ms)
+                Some(since_ms + 2 * self.usual_ms(pings, local) + handshake_ms(node, pings)?)
             }
             Stage::Checked => None,
         }
@@ -184,6 +190,11 @@ impl LeaderSilence {
             .max(timeout_ms * 15 / 100)
             .max(self.longest_ms.saturating_sub(forgotten_ms))
     }
+}
+
+/// How long `node` needs to answer a new connection. `None` before its first pong.
+fn handshake_ms(node: NodeId, pings: &Pings) -> Option<u64> {
+    Some(HANDSHAKE_ROUND_TRIPS * pings.round_trip_ms(node)?)
 }
 
 /// The leader, if this node follows one and could take part in its replacement.
@@ -292,23 +303,23 @@ mod tests {
 
     #[test]
     fn busy_leader_that_answers_the_check_is_left_to_the_election_timeout() {
-        let mut follower = Follower::at_round_trip(0);
-        follower.wait(150);
+        let mut follower = Follower::at_round_trip(100);
+        follower.wait(450);
 
         let local = follower.cluster.follower();
         (follower.silence).record_answer(LEADER, &follower.pings, local);
 
         assert_eq!(follower.silence_and_return(800), Steps::default());
-        assert_eq!(follower.wait(1000).alarm, Some(300));
+        assert_eq!(follower.wait(1000).alarm, Some(600));
     }
 
     #[test]
     fn false_alarm_makes_the_follower_more_patient_for_some_minutes() {
         let mut follower = Follower::at_round_trip(0);
-        assert_eq!(follower.silence_and_return(450).alarm, Some(300));
+        assert_eq!(follower.silence_and_return(1700).alarm, Some(300));
         assert_eq!(follower.silence_and_return(400), Steps::default());
 
-        for _ in 0..10 * 60 * 10 {
+        for _ in 0..12 * 60 * 10 {
             assert_eq!(follower.silence_and_return(100), Steps::default());
         }
         assert_eq!(follower.wait(1000).alarm, Some(300));

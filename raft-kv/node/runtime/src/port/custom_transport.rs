@@ -18,6 +18,9 @@ const BACKLOG: usize = 128;
 /// [`NodeConfig::transport`](crate::NodeConfig::transport), and keep another clone to
 /// [`accept`](Self::accept) connections. Each node needs its own transport.
 ///
+/// These connections are the node's only sign of life. If your application stops serving them for
+/// some 300 ms, the other nodes [replace it](crate::NodeConfig::election_timeout) as the leader.
+///
 /// ```no_run
 /// # use raft_node_runtime::{CustomTransport, NodeConfig, Remote, Tunnel};
 /// use tokio::net::TcpStream;

@@ -11,6 +11,8 @@ use raft_core::Term;
 
 /// The shortest time between two checkpoints of a lease, in milliseconds.
 const INTERVAL_MIN_MS: u64 = 250;
+/// The most checkpoints of a lease in its time to live.
+const CHECKPOINTS_PER_TTL_MAX: u64 = 100;
 /// A term as long as the recent ones has this many checkpoints of a lease that is not renewed.
 const CHECKPOINTS_PER_TERM: u64 = 4;
 
@@ -26,8 +28,9 @@ pub(super) struct CheckpointSchedule {
 struct Election {
     term: Term,
     at_ms: u64,
-    /// The average length of the terms since this node's previous election, if it has won one.
-    recent_term_ms: Option<u64>,
+    /// The average length of the terms since this node's previous election, or else its uptime,
+    /// because leaders may crash again and again.
+    recent_term_ms: u64,
 }
 
 impl CheckpointSchedule {
@@ -39,7 +42,7 @@ impl CheckpointSchedule {
     }
 
     pub(super) fn record_election(&mut self, term: Term, now_ms: u64) {
-        let recent_term_ms = self.last_election.map(|previous| {
+        let recent_term_ms = self.last_election.map_or(now_ms, |previous| {
             let term_count = term.0.saturating_sub(previous.term.0).max(1);
             (now_ms - previous.at_ms) / term_count
         });
@@ -62,10 +65,10 @@ impl CheckpointSchedule {
 
     /// The time from the election to the first checkpoint.
     pub(super) fn interval_after_election_ms(&self, ttl_ms: u64) -> u64 {
-        let term_ms = self.last_election.and_then(|last| last.recent_term_ms);
-        let interval_ms = term_ms.map_or(u64::MAX, |term_ms| term_ms / CHECKPOINTS_PER_TERM);
-        interval_ms
+        let term_ms = self.last_election.map_or(0, |last| last.recent_term_ms);
+        (term_ms / CHECKPOINTS_PER_TERM)
             .max(INTERVAL_MIN_MS)
+            .max(ttl_ms / CHECKPOINTS_PER_TTL_MAX)
             .min(self.interval_max_ms(ttl_ms))
     }
 
@@ -78,8 +81,8 @@ impl CheckpointSchedule {
             .min(self.interval_max_ms(ttl_ms))
     }
 
-    /// Clients usually renew after a third of the time to live. So after a single election, only
-    /// the short leases of dead clients reach half of it.
+    /// Clients usually renew after a third of the time to live. So after a single election in a
+    /// calm cluster, only the short leases of dead clients reach half of it.
     fn interval_max_ms(&self, ttl_ms: u64) -> u64 {
         self.interval_after_renewal_ms(ttl_ms).unwrap_or(ttl_ms / 2)
     }

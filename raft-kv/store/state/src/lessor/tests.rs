@@ -18,8 +18,13 @@ fn leases_with_ttls(all: &[(LeaseId, u64)]) -> Leases {
     leases
 }
 
+/// For how long the nodes have run at the start of a test.
+const UPTIME_MS: u32 = 24 * 60 * 60 * 1000;
+
 fn lessor() -> Lessor {
-    Lessor::new(Settings::default().long_ttl_ms)
+    let mut lessor = Lessor::new(Settings::default().long_ttl_ms);
+    lessor.tick(None, UPTIME_MS, &Leases::default());
+    lessor
 }
 
 /// Known fault F-C12.
@@ -224,6 +229,9 @@ impl Cluster {
             ttl_ms,
             renewed_ms: 0,
         };
+        for store in &mut cluster.stores {
+            assert_eq!(store.tick(None, UPTIME_MS), []);
+        }
         cluster.advance_time(0);
         cluster.proposed.push_back(Operation::Grant(Grant {
             ttl_ms,
@@ -316,20 +324,55 @@ fn a_long_lease_keeps_its_remaining_time_when_the_leader_changes() {
 /// `Cluster::commit` checks that the lease does not end too early.
 #[test]
 fn repeated_elections_at_most_triple_the_life_of_a_lease() {
-    for ttl_ms in [10_000, 60_000, 600_000] {
-        for term_ms in [1000, 2000, 4000, 9000, 25_000, 50_000] {
-            let mut cluster = Cluster::new(ttl_ms);
-            while cluster.remaining_ms().is_some() {
-                assert!(cluster.now_ms < 3 * ttl_ms, "{ttl_ms} ms, {term_ms} ms");
-
-                cluster.advance_time(100);
-                cluster.commit(usize::MAX);
-                if cluster.now_ms.is_multiple_of(term_ms) {
-                    cluster.change_leader();
-                }
+    let ttls_and_terms_ms = [
+        (10_000, [1000, 2000, 4000, 9000]),
+        (60_000, [3000, 10_000, 25_000, 50_000]),
+        (600_000, [25_000, 50_000, 200_000, 500_000]),
+    ];
+    for (ttl_ms, terms_ms) in ttls_and_terms_ms {
+        for term_ms in terms_ms {
+            for leaders_crash in [false, true] {
+                let lived_ms = life_under_elections_ms(ttl_ms, term_ms, leaders_crash);
+                assert!(lived_ms < 3 * ttl_ms, "{ttl_ms} ms, {term_ms} ms");
             }
         }
     }
+}
+
+fn life_under_elections_ms(ttl_ms: u64, term_ms: u64, leaders_crash: bool) -> u64 {
+    let mut cluster = Cluster::new(ttl_ms);
+    while cluster.remaining_ms().is_some() && cluster.now_ms < 10 * ttl_ms {
+        cluster.advance_time(100);
+        cluster.commit(usize::MAX);
+
+        if cluster.now_ms.is_multiple_of(term_ms) {
+            if leaders_crash {
+                let restarted = Lessor::new(Settings::default().long_ttl_ms);
+                cluster.stores[cluster.leader].lessor = restarted;
+            }
+            cluster.change_leader();
+        }
+    }
+    cluster.now_ms
+}
+
+#[test]
+fn slow_checkpoints_reach_every_lease_in_turn() {
+    let all: Vec<_> = (1..=3000).map(|lease| (lease, 10_000)).collect();
+    let leases = leases_with_ttls(&all);
+    let mut lessor = Lessor::new(Settings::default().long_ttl_ms);
+    lessor.tick(Some(Term(1)), 0, &leases);
+
+    let mut first_ids = Vec::new();
+    for _ in 0..3 {
+        for _ in 0..10 {
+            lessor.tick(Some(Term(1)), 100, &leases);
+        }
+        let checkpoint = lessor.next_checkpoint(&leases).unwrap();
+        first_ids.push(checkpoint.leases[1].0.div_ceil(1000));
+        lessor.on_checkpoint_applied(&checkpoint);
+    }
+    assert_eq!(first_ids, [1, 2, 3]);
 }
 
 #[test]
