@@ -17,7 +17,7 @@
 //! revision of a record, the key-value before the change is [compacted](Item::compacted).
 
 use std::ops::Deref;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -28,6 +28,7 @@ use raft_kv_state::{Item, ItemId, Metadata};
 use raft_log::FileHandle;
 use serde::{Deserialize, Serialize};
 
+use super::key_counts::PartialKeyCounts;
 use crate::block_file::{
     BLOCK_ELEMENTS_MAX, BlockFile, BlockLocation, BlockWriter, is_corruption, serialize_as_bytes,
 };
@@ -393,6 +394,7 @@ pub struct HistoryFile {
     pub(super) is_compacted: bool,
     blocks: BlockFile,
     table: OnceLock<Table>,
+    pub(super) partial_key_counts: Box<Mutex<PartialKeyCounts>>,
     /// The intact blocks of records that a scan has found if the table is corrupt, each with its
     /// first change.
     scanned_blocks: OnceLock<Vec<(BlockLocation, Position)>>,
@@ -419,6 +421,7 @@ impl HistoryFile {
             is_compacted: false,
             blocks,
             table: OnceLock::new(),
+            partial_key_counts: Box::default(),
             scanned_blocks: OnceLock::new(),
         }
     }

@@ -17,6 +17,7 @@ mod archive;
 mod change_transfer;
 mod fetch;
 mod file;
+mod key_counts;
 mod query;
 mod salvage;
 mod scrub;

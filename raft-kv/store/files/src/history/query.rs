@@ -3,14 +3,15 @@
 //! The first change of a key after the revision has its key-value at that revision. The indexes of
 //! the files say which keys of the range have changed, and where their first changes are. The other
 //! keys come from the store. So a read visits a few blocks of each file's index, the index entries
-//! of the keys that it returns, and one record for each of these keys.
+//! of the keys that it returns, and the blocks with their records. Keys that have changed together
+//! share such a block, and one read of it.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::iter::Peekable;
 
 use bytes::Bytes;
-use raft_kv_api::{KeyRange, Query, QueryReply, RequestError, Revision};
+use raft_kv_api::{KeyRange, Query, QueryReply, RequestError, Revision, SortBy};
 use raft_kv_state::large_value::{FetchValue, read_loading_evicted};
 use raft_kv_state::{Item, SORTED_KEYS_MAX, Store, build_query_reply};
 
@@ -22,6 +23,8 @@ const CHANGED_KEYS_MAX: usize = 4096;
 /// The number of changed keys in a read's first batch. A reply is full after few large values, and
 /// each key costs index entries.
 const CHANGED_KEYS_INITIAL: usize = 256;
+/// The longest value that a read keeps for later, when it reads its block for another key.
+const READ_AHEAD_VALUE_BYTES_MAX: usize = 4 << 10;
 /// The most bytes of keys and values that a query may load from files to sort or filter them.
 const SORTED_BYTES_MAX: usize = 64 << 20;
 
@@ -61,7 +64,11 @@ impl Archive {
         // Start from the state after the last change in the files, and undo the changes back to the
         // revision of the query.
         let (count, later) = store.items_at(last, query);
-        let added = net_keys_added(&file_spans, &query.keys).map_err(to_retryable_error)?;
+        let added = file_spans
+            .iter()
+            .map(|&(file, span)| file.net_keys_added(span, &query.keys))
+            .sum::<io::Result<i64>>()
+            .map_err(to_retryable_error)?;
         let count = (count as u64).saturating_add_signed(-added);
         if query.scans_whole_range() && count > SORTED_KEYS_MAX as u64 {
             return Err(sort_limit_error());
@@ -128,33 +135,14 @@ fn to_retryable_error(error: io::Error) -> RequestError {
     RequestError::ReadFailed
 }
 
-/// The number of keys that were created in a range, minus the number of deleted ones.
-fn net_keys_added(file_spans: &[FileSpan<'_>], keys: &KeyRange) -> io::Result<i64> {
-    let mut added = 0;
-    for &(file, span) in file_spans {
-        for index in file.table()?.index_blocks_for(keys) {
-            let is_inside = keys.contains(&index.first_key) && keys.contains(&index.last_key);
-            if is_inside && span == file.span {
-                added += index.key_count_delta;
-                continue;
-            }
-            for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
-                if span.contains(entry.revision) && keys.contains(entry.key) {
-                    added += i64::from(entry.key_count_delta);
-                }
-            }
-        }
-    }
-    Ok(added)
-}
-
 /// The first change of a key after the revision of the query.
-#[derive(Clone, Copy)]
 struct FirstChange<'a> {
     file: &'a HistoryFile,
     revision: Revision,
     block: usize,
     is_creation: bool,
+    /// The item that the change has replaced, if its block was read already.
+    replaced: Option<Item>,
 }
 
 /// The items of a range at an old revision, in the order in which the query needs them.
@@ -205,7 +193,9 @@ impl<'a> ItemsAtRevision<'a> {
                 continue;
             }
 
-            let item = read_replaced_item(&key, change).map_err(to_retryable_error)?;
+            let item = self
+                .replaced_item(&key, change)
+                .map_err(to_retryable_error)?;
             self.loaded_bytes += key.len() + item.value_len();
             // A query that sorts or filters reads the whole range, so the size of the reply does
             // not bound its work.
@@ -215,6 +205,51 @@ impl<'a> ItemsAtRevision<'a> {
                 Ok(Some(item))
             };
         }
+    }
+
+    /// Returns the item that a change has replaced.
+    fn replaced_item(&mut self, key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
+        let item = match change.replaced {
+            Some(item) => item,
+            None => self.read_block_of_change(key, &change)?,
+        };
+
+        // The file lacks the value because of a compaction that this node has not applied yet. Such
+        // a file is from another member, or from before a restart.
+        if item.is_compacted() {
+            return Err(io::Error::other(
+                "a compaction that is not applied yet has discarded it",
+            ));
+        }
+        Ok(item)
+    }
+
+    /// Reads the item that a change has replaced. Keeps the other items of its block that the next
+    /// keys need.
+    fn read_block_of_change(&mut self, key: &[u8], change: &FirstChange<'_>) -> io::Result<Item> {
+        let file = change.file;
+        let block = file.read_records(change.block)?;
+        let needs_values = !self.query.keys_only || self.query.sort_by == SortBy::Value;
+
+        let mut replaced = None;
+        for record in file.decode::<Record<'_>>(&block)? {
+            let revision = record.position.revision;
+            let before = match record.before {
+                Some(before) if needs_values => before,
+                Some(before) => before.without_value(),
+                None => continue,
+            };
+
+            if revision == change.revision && record.key == key {
+                replaced = Some(before.to_item(key));
+            } else if before.value.len() <= READ_AHEAD_VALUE_BYTES_MAX
+                && let Some(later) = self.changed.get_mut(record.key)
+                && later.revision == revision
+            {
+                later.replaced = Some(before.to_item(record.key));
+            }
+        }
+        replaced.ok_or_else(|| file.mark_corrupt("its index names a change that it lacks"))
     }
 
     /// Finds the next keys that have changed.
@@ -293,6 +328,7 @@ impl<'a> ItemsAtRevision<'a> {
                     revision: entry.revision,
                     block: entry.block,
                     is_creation: entry.key_count_delta > 0,
+                    replaced: None,
                 };
                 self.changed
                     .insert(Bytes::copy_from_slice(entry.key), change);
@@ -314,26 +350,4 @@ impl<'a> ItemsAtRevision<'a> {
 
 fn precedes(key: &[u8], other: &[u8], reverse: bool) -> bool {
     if reverse { key > other } else { key < other }
-}
-
-/// Reads the item that a change has replaced.
-fn read_replaced_item(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
-    let file = change.file;
-    let block = file.read_records(change.block)?;
-    let before = file
-        .decode::<Record<'_>>(&block)?
-        .into_iter()
-        .find(|record| record.position.revision == change.revision && record.key == key)
-        .and_then(|record| record.before)
-        .ok_or_else(|| file.mark_corrupt("its index names a change that it lacks"))?;
-
-    let item = before.to_item(key);
-    // The file lacks the value because of a compaction that this node has not applied yet. Such a
-    // file is from another member, or from before a restart.
-    if item.is_compacted() {
-        return Err(io::Error::other(
-            "a compaction that is not applied yet has discarded it",
-        ));
-    }
-    Ok(item)
 }
