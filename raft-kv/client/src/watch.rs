@@ -311,8 +311,8 @@ impl Watch {
     }
 
     /// Asks for a progress notification as soon as the watch's node has reached `revision`. See
-    /// [`next_or_progress`](Watch::next_or_progress). There may be no response if the node or the
-    /// watch is behind, so ask again after some time.
+    /// [`next_or_progress`](Watch::next_or_progress). There may be no response if the watch
+    /// pauses or moves to another node, so ask again after some time.
     pub fn request_progress(&self, revision: Revision) {
         let progress = |request| KvRequest::WatchProgress { request, revision };
         self.client.inner.send_on_stream(self.key, progress);

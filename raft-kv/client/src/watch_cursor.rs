@@ -1,9 +1,11 @@
 //! The position of a watch, from which it continues on another node.
 //!
 //! A watch continues from the first revision that was not received completely. If a part of it was
-//! received, the cursor skips that many events, because all nodes send them in the same order. So
-//! the caller receives all changes from the requested revision on, once and in order.
+//! received, the cursor skips the events up to the last received key. That works because a revision
+//! has one event for each key, and all nodes send them in the same order. So the caller receives
+//! all changes from the requested revision on, once and in order.
 
+use bytes::Bytes;
 use raft_kv_api::{
     Change, CreateRevisions, Event, KeyValue, Kv, KvError, KvReply, KvRequest, RequestError,
     Revision, Watch, WatchReply,
@@ -72,10 +74,10 @@ pub struct WatchCursor {
     watch: Watch,
     /// The keys that the caller cares about, if not all of them.
     filter: Option<CreateRevisions>,
-    /// The number of events of the revision `watch.from` that were received.
-    received_events: usize,
-    /// How many of the received events the current endpoint will still send again.
-    events_to_skip: usize,
+    /// The key of the last received event, if a part of the revision `watch.from` was received.
+    last_key: Option<Bytes>,
+    /// Whether the current endpoint has yet to send the event of `last_key` again.
+    is_repeating: bool,
     /// Whether any node has accepted the watch.
     is_accepted: bool,
 }
@@ -87,8 +89,8 @@ impl From<Watch> for WatchCursor {
         WatchCursor {
             watch,
             filter: None,
-            received_events: 0,
-            events_to_skip: 0,
+            last_key: None,
+            is_repeating: false,
             is_accepted: false,
         }
     }
@@ -106,15 +108,14 @@ impl Stream<Kv> for WatchCursor {
     }
 
     fn start_request(&mut self) -> KvRequest {
-        // The endpoint sends the revision from its first event, so skip the events that have
-        // already arrived.
-        self.events_to_skip = self.received_events;
-        match self.filter {
-            // The node must not leave out a revision whose beginning has arrived.
-            Some(filter) if self.received_events == 0 => {
-                KvRequest::FilteredWatch(self.watch.clone(), filter)
-            }
-            _ => KvRequest::Watch(self.watch.clone()),
+        self.is_repeating = self.last_key.is_some();
+
+        let watch = self.watch.clone();
+        match (&self.last_key, self.filter) {
+            // Send no filter, because the node must not leave out a revision that has begun.
+            (Some(key), _) => KvRequest::ResumedWatch(watch, key.clone()),
+            (None, Some(filter)) => KvRequest::FilteredWatch(watch, filter),
+            (None, None) => KvRequest::Watch(watch),
         }
     }
 
@@ -162,7 +163,7 @@ impl Stream<Kv> for WatchCursor {
     }
 
     fn is_within_batch(&self) -> bool {
-        self.received_events > 0
+        self.last_key.is_some()
     }
 
     fn rejections_max(&self, error: &RequestError) -> Option<u32> {
@@ -238,7 +239,7 @@ impl WatchCursor {
 
     fn on_progress(&mut self, revision: Revision) -> Option<WatchMessage> {
         // Ignore progress while only a part of a revision has been received.
-        if self.received_events > 0 {
+        if self.last_key.is_some() {
             return None;
         }
 
@@ -268,26 +269,27 @@ impl WatchCursor {
             return false;
         }
 
-        // Nothing of this revision was received yet, so nothing is skipped.
-        if change.revision > self.watch.from {
-            self.received_events = 0;
-            self.events_to_skip = 0;
+        if self.is_repeating && change.revision == self.watch.from {
+            let is_last_received = |event| Some(Event::key(event)) == self.last_key.as_ref();
+            let last_received = change.events.iter().position(is_last_received);
+            let repeated = last_received.map_or(change.events.len(), |position| position + 1);
+            change.events.drain(..repeated);
+            self.is_repeating = last_received.is_none();
+        } else {
+            self.is_repeating = false;
         }
 
-        let repeated = self.events_to_skip.min(change.events.len());
-        change.events.drain(..repeated);
-        self.events_to_skip -= repeated;
-
-        // If the revision is unfinished, count its events, to skip them if another node repeats
-        // them.
         if unfinished_revision == Some(change.revision) {
             self.watch.from = change.revision;
-            self.received_events += change.events.len();
+            if let Some(last) = change.events.last() {
+                // Copy the key, because it would keep the whole message in memory.
+                self.last_key = Some(Bytes::copy_from_slice(last.key()));
+            }
         } else {
             // The revision is complete, so the watch continues with the next one.
             self.watch.from = change.revision.saturating_add(1);
-            self.received_events = 0;
-            self.events_to_skip = 0;
+            self.last_key = None;
+            self.is_repeating = false;
         }
 
         !change.events.is_empty()

@@ -147,6 +147,7 @@ pub(crate) fn read_history(node: &ScriptedNode<OfStore>) -> Option<()> {
                 revision: oldest,
                 change_index: 0,
             },
+            resume_key: None,
             last: store.history().first_in_memory() - 1,
             bytes_max: 1 << 20,
         };

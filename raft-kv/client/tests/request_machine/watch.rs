@@ -50,9 +50,15 @@ impl Script {
     /// Returns the id and the start revision of a watch that was requested on this connection.
     fn take_watch_request(&mut self, connection: ConnectionId) -> (u64, u64) {
         match self.take_request(connection, |r| {
-            matches!(r, Request::App(KvRequest::Watch(_)))
+            matches!(
+                r,
+                Request::App(KvRequest::Watch(_) | KvRequest::ResumedWatch(..))
+            )
         }) {
-            Some((id, Request::App(KvRequest::Watch(watch)))) => (id, watch.from),
+            Some((
+                id,
+                Request::App(KvRequest::Watch(watch) | KvRequest::ResumedWatch(watch, _)),
+            )) => (id, watch.from),
             _ => panic!("no watch was begun"),
         }
     }
@@ -649,6 +655,17 @@ fn deliver_watch_requests(
                     connection,
                     revision: watch.from,
                     sent_events: 0,
+                };
+                node_watches.insert(id, node_watch);
+            }
+            Request::App(KvRequest::ResumedWatch(watch, key)) => {
+                let is_key = |&number: &u64| *event(watch.from, number, 0).key() == key;
+                let last_received = (0..event_count_at(watch.from)).find(is_key).unwrap();
+                let node_watch = NodeWatchState {
+                    connection,
+                    revision: watch.from,
+                    // A node may start anywhere before the key.
+                    sent_events: draw(last_received + 1),
                 };
                 node_watches.insert(id, node_watch);
             }

@@ -42,8 +42,8 @@
 //! - **A message is written in the newest version that both sides of its connection speak.** In the
 //!   handshake, each side names the versions of the protocol that it supports
 //!   (`raft-net-tcp/src/frame_format.rs`). The connection uses the newest common one, which
-//!   determines the form of each message. This release supports the protocols 3 and 4. They
-//!   differ only in the messages that protocol 4 adds.
+//!   determines the form of each message. This release supports the protocols 3 to 5. They
+//!   differ only in the messages that protocols 4 and 5 add.
 //! - **A status can grow without a new version.** Its fields are *named*: a struct is a CBOR map
 //!   (RFC 8949) from the name of each field to its value. Lists and pairs are arrays, a missing
 //!   `Option` is null, and a variant without fields is its name (in lower case for a role). The

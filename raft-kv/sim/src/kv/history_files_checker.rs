@@ -74,6 +74,7 @@ fn check_changes(
             revision: first,
             change_index: 0,
         },
+        resume_key: None,
         last,
         bytes_max: u64::MAX,
     };

@@ -60,6 +60,15 @@ pub enum Event {
     },
 }
 
+impl Event {
+    /// The key that was set or deleted.
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        let (Self::Put { kv, .. } | Self::Deleted { previous: kv }) = self;
+        &kv.key
+    }
+}
+
 /// A request to read or renew leases. The leader serves it like a linearizable read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LeaseRequest {
@@ -84,6 +93,16 @@ pub enum LeaseRequest {
         /// The lease to renew.
         lease: LeaseId,
     },
+}
+
+impl LeaseRequest {
+    /// Creates a request for the time to live of a lease. It skips the keys of the lease, except
+    /// those that begin with four bytes of `0xff`.
+    #[must_use]
+    pub fn time_to_live(lease: LeaseId) -> Self {
+        let after = Bytes::from_static(&[0xff; 4]);
+        Self::Info { lease, after }
+    }
 }
 
 /// The reply to a [`LeaseRequest`].

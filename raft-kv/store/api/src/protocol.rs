@@ -17,6 +17,8 @@ use raft_node_protocol::connection_limit::Priority;
 
 /// The first protocol version with [`KvRequest::FilteredWatch`].
 const FILTERED_WATCH_VERSION: u16 = 4;
+/// The first protocol version with [`KvRequest::ResumedWatch`].
+const RESUMED_WATCH_VERSION: u16 = 5;
 
 /// The protocol of the key-value store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -71,6 +73,7 @@ impl Protocol for Kv {
             Request::App(
                 KvRequest::Watch(_)
                 | KvRequest::FilteredWatch(..)
+                | KvRequest::ResumedWatch(..)
                 | KvRequest::Unwatch { .. }
                 | KvRequest::WatchProgress { .. },
             ) => WATCH_REQUEST_KIND,
@@ -85,7 +88,9 @@ impl Protocol for Kv {
                 Priority::Grant
             }
             Request::App(KvRequest::Lease(LeaseRequest::KeepAlive { .. })) => Priority::Renewal,
-            Request::App(KvRequest::Watch(_) | KvRequest::FilteredWatch(..)) => Priority::Stream,
+            Request::App(
+                KvRequest::Watch(_) | KvRequest::FilteredWatch(..) | KvRequest::ResumedWatch(..),
+            ) => Priority::Stream,
             _ => Priority::of(request),
         }
     }
@@ -93,6 +98,9 @@ impl Protocol for Kv {
     fn for_version(request: KvRequest, version: u16) -> KvRequest {
         match request {
             KvRequest::FilteredWatch(watch, _) if version < FILTERED_WATCH_VERSION => {
+                KvRequest::Watch(watch)
+            }
+            KvRequest::ResumedWatch(watch, _) if version < RESUMED_WATCH_VERSION => {
                 KvRequest::Watch(watch)
             }
             request => request,
@@ -153,7 +161,7 @@ pub enum KvRequest {
     /// Read the users, roles and permissions, linearizably.
     Access,
     /// Request a progress notification for a watch of this connection. When the node has applied
-    /// `revision`, it sends [`WatchReply::Progress`], unless the watch is behind. There is no other
+    /// `revision`, and the watch has caught up, it sends [`WatchReply::Progress`]. There is no other
     /// response.
     WatchProgress {
         /// The request id of the watch.
@@ -173,6 +181,9 @@ pub enum KvRequest {
     /// Like [`Watch`](Self::Watch), but the node may leave out the revisions that concern none of
     /// these keys. Needs protocol version 4.
     FilteredWatch(Watch, CreateRevisions),
+    /// Like [`Watch`](Self::Watch), but the node may leave out the events of the first revision
+    /// before the event of this key. Needs protocol version 5.
+    ResumedWatch(Watch, Bytes),
 }
 
 /// The reply to a [`KvRequest`].
@@ -236,7 +247,9 @@ pub enum KvError {
     Forbidden(Denied),
     /// The node has too many watches, or too many expensive watches: those that are neither for one
     /// key nor for a short prefix. Another node may have capacity.
-    #[error("there are too many watches; watches of single keys and short prefixes cost less")]
+    #[error(
+        "there are too many watches: a node serves 50,000, of which 2,000 may be of ranges other than short prefixes, and one user gets at most half"
+    )]
     TooManyWatches,
     /// The user has reached its storage quota, or the command would exceed both that quota and the
     /// quota of the whole store. The command was not applied.

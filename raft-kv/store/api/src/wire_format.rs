@@ -73,6 +73,7 @@
 //! | 5 | the progress of a watch, which sends it when the node has applied a revision | the number of the frame that began it `u64`; revision `u64` |
 //! | 6 | a transaction that only reads, without a log entry | the transaction, as in a command; freshness; least applied index `u64` |
 //! | 7 | since protocol 4: a watch that may leave out the revisions that concern no key with a create revision in a range | the fields of a watch; lowest create revision `u64`; highest `u64` |
+//! | 8 | since protocol 5: a watch that may leave out the events of its first revision before the event of a key | the fields of a watch; the key: bytes |
 //!
 //! The freshness is one of these variants, without fields:
 //!

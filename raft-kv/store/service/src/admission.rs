@@ -3,10 +3,12 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::{
     Command, CreateRevisions, Denied, DeniedAction, Freshness, Kv, KvError, KvRequest, Operation,
-    Request, RequestError, Revision, Step, Watch, validate_command, validate_query, validate_range,
+    Request, RequestError, Revision, Step, Watch, validate_command, validate_key, validate_query,
+    validate_range,
 };
 use raft_kv_state::access::AccessRules;
 use raft_kv_state::access::required_permissions::{self, Requirement};
@@ -19,9 +21,18 @@ use crate::reads::StoreRead;
 /// the request that started the watch.
 #[derive(Debug)]
 pub enum WatchRequest {
-    Begin(Watch, Option<CreateRevisions>),
+    Begin(Watch, Option<Omission>),
     End { request: u64 },
     Progress { request: u64, revision: Revision },
+}
+
+/// The events that a watch may leave out.
+#[derive(Debug)]
+pub enum Omission {
+    /// The revisions that concern none of these keys.
+    OtherKeys(CreateRevisions),
+    /// The events of the first revision before the event of this key.
+    BeforeKey(Bytes),
 }
 
 /// The permissions of all users, as the node loop published them at the end of a round.
@@ -171,7 +182,15 @@ impl Admit for KvRules {
             }
             KvRequest::FilteredWatch(watch, filter) => {
                 validate_range(&watch.keys)?;
-                Admitted::OpenStream(WatchRequest::Begin(watch, Some(filter)))
+                Admitted::OpenStream(WatchRequest::Begin(
+                    watch,
+                    Some(Omission::OtherKeys(filter)),
+                ))
+            }
+            KvRequest::ResumedWatch(watch, key) => {
+                validate_range(&watch.keys)?;
+                validate_key(&key)?;
+                Admitted::OpenStream(WatchRequest::Begin(watch, Some(Omission::BeforeKey(key))))
             }
             KvRequest::Unwatch { request } => Admitted::Stream(WatchRequest::End { request }),
             KvRequest::WatchProgress { request, revision } => {
@@ -233,6 +252,7 @@ fn needs_current_permissions(request: &Request) -> bool {
                 ..
             } | KvRequest::Watch(_)
                 | KvRequest::FilteredWatch(..)
+                | KvRequest::ResumedWatch(..)
         ) | Request::Confirm { stale: true, .. }
             | Request::Admin(_)
             | Request::Backup { id: 0, .. }
@@ -257,6 +277,7 @@ fn is_authorized_at_admission(
             | KvRequest::Lease(_)
             | KvRequest::Watch(_)
             | KvRequest::FilteredWatch(..)
+            | KvRequest::ResumedWatch(..)
             | KvRequest::Unwatch { .. }
             | KvRequest::WatchProgress { .. }
             | KvRequest::Access,

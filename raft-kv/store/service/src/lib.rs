@@ -35,7 +35,7 @@ mod tests;
 mod watch_streams;
 pub mod watchers;
 
-pub use admission::{KvRules, WatchRequest};
+pub use admission::{KvRules, Omission, WatchRequest};
 pub use config::{StoreConfig, StoreConfigError};
 pub use service::KvService;
 pub use watch_streams::ConnectionWatches;

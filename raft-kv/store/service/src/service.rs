@@ -224,8 +224,8 @@ where
         let watches = watches.get_or_init(connect);
 
         let header = context.header();
-        let (watch, filter) = match stream.request {
-            WatchRequest::Begin(watch, filter) => (watch, filter),
+        let (watch, omission) = match stream.request {
+            WatchRequest::Begin(watch, omission) => (watch, omission),
             WatchRequest::End { request } => return watches.end_watch(request, responder, header),
             WatchRequest::Progress { request, revision } => {
                 return watches.request_progress(request, revision);
@@ -243,7 +243,7 @@ where
         }
 
         let store = context.backend().store();
-        watches.start_watch(responder, &stream.caller, watch, filter, store, header);
+        watches.start_watch(responder, &stream.caller, watch, omission, store, header);
 
         // Protect the new watcher's history now, and not only in `poll`, because this round may
         // still apply a compaction.

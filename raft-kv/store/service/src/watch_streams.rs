@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_kv_api::access::Caller;
-use raft_kv_api::{
-    CreateRevisions, Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchReply,
-};
+use raft_kv_api::{Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchReply};
 use raft_kv_files::history::Archive;
 use raft_kv_state::Store;
 use raft_node_runtime::{
@@ -14,6 +12,7 @@ use raft_node_runtime::{
     ResponseSender, Scheduler,
 };
 
+use crate::admission::Omission;
 use crate::watchers::{Notification, WatchId, WatchLimits, Watchers};
 
 /// The first message of a watch.
@@ -175,7 +174,7 @@ impl ConnectionWatches {
         responder: Responder<Kv>,
         caller: &Caller,
         watch: Watch,
-        filter: Option<CreateRevisions>,
+        omission: Option<Omission>,
         store: &Store,
         header: Header,
     ) {
@@ -185,7 +184,11 @@ impl ConnectionWatches {
 
         let mut shared = lock(&self.shared);
         let started = shared.watches.start_watch(id, caller, watch, store);
-        shared.watches.set_filter(id, filter);
+        match omission {
+            Some(Omission::OtherKeys(filter)) => shared.watches.set_filter(id, Some(filter)),
+            Some(Omission::BeforeKey(key)) => shared.watches.set_resume_key(id, &key),
+            None => {}
+        }
         // Release the lock before responding. A response may drop the channel, whose messages take
         // the lock when they are dropped.
         drop(shared);

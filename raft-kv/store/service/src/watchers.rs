@@ -67,6 +67,9 @@ const CATCH_UP_CHUNK_BYTES: u64 = 128 << 10;
 /// The budget of one round, in scanned changes of the history. Synced watchers, unsynced watchers
 /// and progress notifications each have this budget, and together take about 5 ms.
 const SCANNED_CHANGES_PER_ROUND_MAX: usize = 10_000;
+/// A watcher receives a revision in chunks if its events have more bytes than this. A client that
+/// pauses within a revision discards what is in flight.
+const WHOLE_REVISION_BYTES_MAX: u64 = 8 << 20;
 /// The estimated cost of one message to a watcher, as a number of scanned changes.
 const MESSAGE_COST_IN_CHANGES: usize = 20;
 /// How often to let the history free the changes that watchers have received, in milliseconds.
@@ -133,6 +136,8 @@ struct Watcher {
     keys: KeyRange,
     /// The keys that the client cares about, if not all of them.
     filter: Option<CreateRevisions>,
+    /// The last key of the watch's first revision that the client has from an earlier watch.
+    resume_key: Option<Bytes>,
     /// The first revision that the watcher has not received. It may be in the future.
     next_revision: Revision,
     /// How many changes of `next_revision` the watcher has already passed. Only background reads
@@ -280,6 +285,7 @@ impl<C: Ord + Copy> Watchers<C> {
             },
             keys,
             filter: None,
+            resume_key: None,
             next_revision,
             next_change_index: 0,
             queue_ticket: 0,
@@ -309,6 +315,13 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
+    /// Lets a watch leave out the events of its first revision before the event of this key.
+    pub fn set_resume_key(&mut self, id: WatchId<C>, key: &[u8]) {
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.resume_key = Some(Bytes::copy_from_slice(key));
+        }
+    }
+
     /// Makes a watcher synced if it has received everything that the synced watchers have. Returns
     /// whether it is synced now.
     fn mark_synced_if_caught_up(&mut self, id: WatchId<C>) -> bool {
@@ -322,6 +335,12 @@ impl<C: Ord + Copy> Watchers<C> {
         watcher.is_synced = true;
         self.index.insert(id, &watcher.keys);
         self.flow_control.remove_unsynced_watcher(id);
+
+        // A request for progress has waited for this moment.
+        if watcher.requested_progress_revision != 0 {
+            let request = (watcher.requested_progress_revision, id);
+            self.progress.requests.insert(request);
+        }
         true
     }
 
@@ -491,7 +510,10 @@ impl<C: Ord + Copy> Watchers<C> {
             let events = change.events.iter();
             let work: usize = events.map(|event| self.index.fan_out_cost(event)).sum();
             let is_complete = !revisions_with_evicted_values.contains(&change.revision);
-            if is_complete && work <= work_left {
+            let bytes = store
+                .history()
+                .size_bytes(change.revision, change.revision + 1);
+            if is_complete && work <= work_left && bytes <= WHOLE_REVISION_BYTES_MAX {
                 work_left -= work;
                 self.add_to_batches(&change, &mut batches);
             } else {
@@ -602,10 +624,9 @@ impl<C: Ord + Copy> Watchers<C> {
         let want_previous = watcher.watch.want_previous;
         // A background thread reads a large revision in chunks. Otherwise, each watcher would block
         // the node loop for the whole revision, and need memory for all of it.
-        let is_large = history.change_count_at(first) > SCANNED_CHANGES_PER_ROUND_MAX;
         let found = (watcher.next_change_index == 0
-            && !is_large
-            && watcher.can_catch_up_from_memory(history))
+            && watcher.can_catch_up_from_memory(history)
+            && !watcher.needs_next_revision_in_chunks(history))
         .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
         .and_then(Result::ok);
         let scanned = found.as_ref().map_or(0, |found| found.work);

@@ -17,8 +17,7 @@ use raft_kv_service::watchers::Watchers;
 use raft_log_sim::SimDisk;
 
 use crate::history_harness::{
-    Cluster, Node, SMALL_FILES, all_keys, delete, dir, empty_store, join_changes, key_of, put,
-    query_at,
+    Cluster, Node, SMALL_FILES, all_keys, delete, dir, empty_store, join_changes, put, query_at,
 };
 
 fn random_key(rng: &mut Rng) -> Bytes {
@@ -363,7 +362,7 @@ fn large_deletion_is_read_from_history_files_in_chunks() {
     let replies = node.watch(all_keys(), before + 1).unwrap();
     let changes = join_changes(replies);
     assert!(changes == cluster.expected_changes(&all_keys(), before + 1));
-    assert!(changes[0].events.is_sorted_by_key(key_of));
+    assert!(changes[0].events.is_sorted_by_key(raft_kv_api::Event::key));
 
     // However many watchers there are, one small part of it is in memory.
     let mut watchers = Watchers::default();
@@ -610,4 +609,68 @@ fn compaction_does_not_hide_the_corruption_of_a_history_file() {
         }
     }
     panic!("the file was never removed");
+}
+
+#[test]
+fn page_at_a_past_revision_reads_only_the_blocks_of_its_keys() {
+    let config = HistoryConfig::new(2 << 30);
+    let mut cluster = Cluster::new(1, config);
+    let put_all = |cluster: &mut Cluster, value_bytes| {
+        for first in (0..6000).step_by(100) {
+            let put = |number| Step::Put(Put::new(format!("k{number:04}"), vec![1; value_bytes]));
+            cluster.apply(&Operation::Transaction(Transaction {
+                then: (first..first + 100).map(put).collect(),
+                ..Transaction::default()
+            }));
+        }
+    };
+    put_all(&mut cluster, 10);
+    let past = cluster.reference.revision();
+    put_all(&mut cluster, 20);
+    // These changes fill the file.
+    (0..20).for_each(|_| cluster.apply(&put("z", vec![0; 1 << 20])));
+    cluster.settle();
+    let node = &cluster.nodes[0];
+    assert!(node.store.history().first_in_memory() > past + 60);
+
+    let blocks_read_for_page = |first: &str| {
+        let page = Query {
+            limit: 500,
+            ..query_at(past, KeyRange::between(first, "l"))
+        };
+        let before = node.disk.reads();
+        assert!(node.query(&page) == cluster.expected_reply(&page));
+        // Each block is opened and read.
+        (node.disk.reads() - before) / 2
+    };
+    blocks_read_for_page("k0000");
+
+    let blocks = blocks_read_for_page("k0500");
+    assert!(blocks < 40, "{blocks}");
+}
+
+#[test]
+fn resumed_watch_does_not_repeat_a_large_revision() {
+    let mut cluster = Cluster::new(1, HistoryConfig::new(u64::MAX));
+    for number in 0..100 {
+        cluster.apply(&put(format!("k{number:02}"), vec![1; 100_000]));
+    }
+    cluster.apply(&Operation::Delete(delete(all_keys()), vec![]));
+    let deletion = cluster.reference.revision();
+    let expected = cluster.expected_changes(&all_keys(), deletion).remove(0);
+
+    for is_in_memory in [true, false] {
+        let node = &cluster.nodes[0];
+        let first_in_memory = node.store.history().first_in_memory();
+        assert_eq!(first_in_memory <= deletion, is_in_memory);
+
+        let replies = node.resume_watch(all_keys(), deletion, Some(&"k90".into()));
+        let events = join_changes(replies.unwrap()).remove(0).events;
+        assert_eq!(events.len(), 10);
+        assert!(expected.events.ends_with(&events));
+
+        cluster.put_many(5);
+        cluster.nodes[0].restart();
+        cluster.settle();
+    }
 }

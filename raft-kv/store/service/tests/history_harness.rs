@@ -7,8 +7,8 @@ use bytes::Bytes;
 use raft_core::{Boot, ClusterId, Incarnation, Index, MemberId, NodeId};
 use raft_kv_api::access::Caller;
 use raft_kv_api::{
-    Change, Delete, Event, IntoValue, KeyRange, Operation, Put, Query, QueryReply, RequestError,
-    Revision, RevisionError, Watch, WatchReply,
+    Change, Delete, IntoValue, KeyRange, Operation, Put, Query, QueryReply, RequestError, Revision,
+    RevisionError, Watch, WatchReply,
 };
 use raft_kv_files::fetch_objects::StoreObject;
 use raft_kv_files::history::{
@@ -171,6 +171,16 @@ impl Node {
         keys: KeyRange,
         from: Revision,
     ) -> Result<Vec<WatchReply>, RequestError> {
+        self.resume_watch(keys, from, None)
+    }
+
+    /// Like [`watch`](Self::watch), but the client may have a part of the first revision.
+    pub(crate) fn resume_watch(
+        &self,
+        keys: KeyRange,
+        from: Revision,
+        last_key: Option<&Bytes>,
+    ) -> Result<Vec<WatchReply>, RequestError> {
         let mut watchers = Watchers::new(WatchLimits {
             chunk_bytes: self.config.file_bytes / 8,
             ..WatchLimits::default()
@@ -181,6 +191,10 @@ impl Node {
             want_previous: true,
         };
         watchers.start_watch((1, 1), &Caller::default(), watch, &self.store)?;
+        if let Some(key) = last_key {
+            watchers.set_resume_key((1, 1), key);
+        }
+
         let mut replies = Vec::new();
         loop {
             let (sent, more) = watchers.poll(&self.store, self.keeper.archive(), 0);
@@ -222,11 +236,6 @@ pub(crate) fn join_changes(replies: Vec<WatchReply>) -> Vec<Change> {
         is_open = unfinished;
     }
     all
-}
-
-pub(crate) fn key_of(event: &Event) -> &Bytes {
-    let (Event::Put { kv, .. } | Event::Deleted { previous: kv }) = event;
-    &kv.key
 }
 
 /// Nodes that apply the same operations.

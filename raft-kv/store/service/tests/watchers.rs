@@ -1,6 +1,6 @@
 //! The watchers of a node, compared with the history of its store. F-C8, F-C9.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -44,6 +44,19 @@ impl WatchedStore {
     fn put(&mut self, key: &str, value: usize) {
         let put = Put::new(key, vec![b'v'; value]);
         self.execute(Operation::Put(put, vec![]));
+    }
+
+    /// Puts keys, and deletes them all. Returns the revision of the deletion.
+    fn put_and_delete_keys(&mut self, count: usize) -> Revision {
+        for number in 0..count {
+            self.put(&format!("k{number}"), 1);
+        }
+        let delete = Delete {
+            keys: prefix("k"),
+            want_previous: false,
+        };
+        self.execute(Operation::Delete(delete, vec![]));
+        self.store.revision()
     }
 
     fn watch(&mut self, id: u64, keys: KeyRange, from: Revision) {
@@ -362,26 +375,50 @@ fn a_large_revision_is_sent_in_several_messages() {
 #[test]
 fn watcher_poll_scans_a_limited_number_of_changes() {
     let mut world = WatchedStore::new(Settings::default());
-    let keys = default_limits().work_max / 2 + 1;
-    for number in 0..keys {
-        world.put(&format!("k{number}"), 1);
-    }
-    world.execute(Operation::Delete(
-        Delete {
-            keys: KeyRange::Prefix("k".into()),
-            want_previous: false,
-        },
-        vec![],
-    ));
-    let all = world.store.revision();
+    let deletion = world.put_and_delete_keys(default_limits().work_max / 2 + 1);
     for id in 1..=4 {
-        world.watch(id, key("k0"), all);
+        world.watch(id, prefix("k"), deletion);
     }
     // The first watcher also sorts the keys. After that, a poll has time for two watchers.
     for watchers in [1, 2, 1] {
         let (sent, _) = world.watchers.poll(&world.store, &Archive::default(), 0);
-        assert_eq!(sent.len(), watchers);
+        let served: BTreeSet<_> = sent.iter().map(|(id, _)| id).collect();
+        assert_eq!(served.len(), watchers);
     }
+}
+
+#[test]
+fn watchers_of_single_keys_do_not_scan_a_large_revision() {
+    let mut world = WatchedStore::new(Settings::default());
+    let deletion = world.put_and_delete_keys(default_limits().work_max + 1);
+    for id in 0..200 {
+        world.watch(id, key(&format!("k{id}")), deletion);
+    }
+
+    let (sent, _) = world.watchers.poll(&world.store, &Archive::default(), 0);
+
+    assert_eq!(sent.len(), 200);
+}
+
+#[test]
+fn progress_request_is_answered_when_the_watcher_has_caught_up() {
+    let mut world = WatchedStore::new(Settings::default());
+    (0..5).for_each(|_| world.put("a", 1 << 20));
+    world.put("other", 1);
+    let revision = world.store.revision();
+    world.watch(1, key("a"), 2);
+    world.watchers.request_progress((1, 1), revision);
+
+    let mut replies = Vec::new();
+    for _ in 0..10 {
+        for (_, message) in world.poll() {
+            world.watchers.on_message_sent(1, message.bytes);
+            replies.push(message.body.unwrap());
+        }
+    }
+
+    assert_eq!(replies.len(), 6);
+    assert_eq!(replies.pop(), Some(WatchReply::Progress { revision }));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use raft_kv_api::range_ends::range_ends;
 use raft_kv_api::wire::KEY_VALUES_MAX;
 use raft_kv_api::{KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
 
+use super::history::KeyChange;
 use super::item::Item;
 use super::keys::{KEY_VALUE_OVERHEAD_BYTES, Keys};
 use super::large_value::FetchValue;
@@ -46,7 +47,7 @@ impl Store {
         let is_current = query.revision == 0 || query.revision == self.revision;
         match &query.keys {
             KeyRange::Key(_) if is_current => return 1,
-            // Treat a read at an older revision as unbounded: it visits all later changes, which
+            // Treat a read at an older revision as unbounded: it needs the later changes, which
             // may be in files.
             _ if !is_current => return usize::MAX,
             keys if range_ends(keys).is_none() => return 0,
@@ -83,27 +84,49 @@ impl Store {
         revision: Revision,
         query: &Query,
     ) -> (usize, Box<dyn Iterator<Item = &Item> + '_>) {
-        let past = self.history.items_changed_since(revision, &query.keys);
-        let is_current = |key: &&&[u8]| self.keys.item(key).is_some();
-        let changed = past.keys().filter(is_current).count();
-        let old_items: Vec<&Item> = past.values().flatten().copied().collect();
-
-        // Replace the keys that have changed since the revision by those that existed then.
+        let is_reversed = query.is_key_order_reversed();
+        let changed = self
+            .history
+            .keys_changed_since(revision, &query.keys, is_reversed);
         let current = self.keys.range(&query.keys);
-        let count = current.len() - changed + old_items.len();
+        let count = current
+            .len()
+            .saturating_add_signed(-changed.net_keys_added as isize);
 
-        let unchanged = current.filter(move |item| !past.contains_key(item.key()));
-        let old_items = old_items.into_iter();
-        if query.is_key_order_reversed() {
-            let merged = MergedItems::new(unchanged.rev(), old_items.rev(), Ordering::Greater);
-            (count, Box::new(merged))
+        if is_reversed {
+            let items = undo_changes(current.rev(), changed, Ordering::Greater);
+            (count, Box::new(items))
         } else {
-            (
-                count,
-                Box::new(MergedItems::new(unchanged, old_items, Ordering::Less)),
-            )
+            let items = undo_changes(current, changed, Ordering::Less);
+            (count, Box::new(items))
         }
     }
+}
+
+/// Replaces the items of the changed keys by those before their changes. In both sequences, each
+/// key compares with the next one as `order`.
+fn undo_changes<'a>(
+    current: impl Iterator<Item = &'a Item>,
+    changed: impl Iterator<Item = (&'a [u8], &'a KeyChange)>,
+    order: Ordering,
+) -> impl Iterator<Item = &'a Item> {
+    let mut current = current.peekable();
+    let mut changed = changed.peekable();
+
+    std::iter::from_fn(move || {
+        while let Some(&(key, change)) = changed.peek() {
+            if let Some(unchanged) = current.next_if(|item| item.key().cmp(key) == order) {
+                return Some(unchanged);
+            }
+
+            changed.next();
+            current.next_if(|item| item.key() == key);
+            if let Some(before) = &change.before {
+                return Some(before);
+            }
+        }
+        current.next()
+    })
 }
 
 /// Whether a query compares values, which can be large.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use bytes::Bytes;
 use raft_kv_api::{Change, KeyRange, Revision};
 use raft_kv_state::history::KeyChange;
 use raft_kv_state::large_value::read_skipping_evicted;
@@ -27,6 +28,8 @@ pub struct WatchRead {
     /// The compacted revision. A file may still have its previous key-values, which are not shown.
     pub compacted: Revision,
     pub from: Position,
+    /// The read may leave out the changes of its first revision before the change of this key.
+    pub resume_key: Option<Bytes>,
     /// The last revision to read. The files must have all revisions up to it.
     pub last: Revision,
     /// The approximate limit on the size of the events, though one event is always allowed.
@@ -56,6 +59,12 @@ impl WatchRead {
         let last = self.last;
         let mut blocks_read = 0;
         for (file, span) in self.archive.files_covering(RevisionSpan { first, last }) {
+            if let Some(key) = &self.resume_key
+                && span.contains(first)
+            {
+                chunk.next = chunk.next.max(block_start_of_change(file, first, key)?);
+            }
+
             let blocks = self.candidate_blocks(file, chunk.next, &mut blocks_read)?;
             self.read_blocks_into(file, span, blocks, &mut chunk)?;
             if !chunk.changes.is_empty() || blocks_read >= BLOCKS_PER_READ_MAX {
@@ -185,4 +194,29 @@ impl WatchRead {
         *bytes += EVENT_OVERHEAD_BYTES + sizes.sum::<usize>() as u64;
         change
     }
+}
+
+/// The first position in the block that has the change of a key at a revision. The start of the
+/// revision if there is no such change.
+fn block_start_of_change(
+    file: &HistoryFile,
+    revision: Revision,
+    key: &Bytes,
+) -> io::Result<Position> {
+    let table = file.table()?;
+    for index in table.index_blocks_for(&KeyRange::Key(key.clone())) {
+        for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
+            if entry.revision == revision
+                && entry.key == key
+                && let Some(&(_, start)) = table.records.get(entry.block)
+            {
+                return Ok(start);
+            }
+        }
+    }
+
+    Ok(Position {
+        revision,
+        change_index: 0,
+    })
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
-use raft_kv_api::{Change, Revision, WatchReply};
+use raft_kv_api::{Change, KeyRange, Revision, WatchReply};
 use raft_kv_files::history::{
     Archive, EVENT_OVERHEAD_BYTES, Position, Unavailable, WatchChunk, WatchRead,
 };
@@ -15,7 +15,10 @@ use raft_kv_state::history::{History, KeyChange};
 use raft_kv_state::large_value::read_loading_evicted;
 use raft_kv_state::{Item, Store};
 
-use super::{Notifications, WatchId, Watcher, Watchers};
+use super::{
+    Notifications, SCANNED_CHANGES_PER_ROUND_MAX, WHOLE_REVISION_BYTES_MAX, WatchId, Watcher,
+    Watchers,
+};
 
 /// The retry interval of watchers whose changes the node still has to fetch, in milliseconds.
 const STALLED_WATCHER_RETRY_MS: u64 = 500;
@@ -48,14 +51,22 @@ impl BackgroundRead {
         let mut scanned = 0;
         let mut next = watcher.position();
 
+        if let Some(key) = watcher.pending_resume_key() {
+            let key = KeyRange::Key(key);
+            let visit = history.search(Some(&key), next.revision).next();
+            next.change_index = visit.map_or(0, |visit| visit.first_change_index);
+        }
+
         'all: for visit in history.search(Some(&watcher.keys), next.revision) {
             let revision = visit.revision;
             if revision > last || scanned >= scanned_max || bytes > bytes_max {
                 break;
             }
             scanned += visit.work;
-            for (change_index, change) in visit.changes.iter().enumerate().skip(next.change_index) {
-                let Some(key) = change.key().filter(|key| watcher.keys.contains(key)) else {
+
+            let passed = next.change_index.saturating_sub(visit.first_change_index);
+            for (offset, change) in visit.changes.iter().enumerate().skip(passed) {
+                let Some(event_bytes) = watcher.event_bytes(change) else {
                     continue;
                 };
 
@@ -64,14 +75,12 @@ impl BackgroundRead {
                 if bytes > bytes_max {
                     next = Position {
                         revision,
-                        change_index,
+                        change_index: visit.first_change_index + offset,
                     };
                     break 'all;
                 }
 
-                let before = change.before.iter().filter(|_| want_previous);
-                let values: usize = before.chain(&change.after).map(Item::value_len).sum();
-                bytes += EVENT_OVERHEAD_BYTES + (key.len() + values) as u64;
+                bytes += event_bytes;
                 changes.push((revision, change.clone()));
             }
 
@@ -120,6 +129,39 @@ impl BackgroundRead {
 }
 
 impl Watcher {
+    /// Whether the watcher's part of its next revision is too large for the node loop.
+    pub(super) fn needs_next_revision_in_chunks(&self, history: &History) -> bool {
+        let revision = self.next_revision;
+        if history.change_count_at(revision) <= SCANNED_CHANGES_PER_ROUND_MAX
+            && history.size_bytes(revision, revision + 1) <= WHOLE_REVISION_BYTES_MAX
+        {
+            return false;
+        }
+
+        let visit = history.search(Some(&self.keys), revision).next();
+        let changes = visit.map_or(&[][..], |visit| visit.changes);
+        let sizes = changes.iter().filter_map(|change| self.event_bytes(change));
+        changes.len() > SCANNED_CHANGES_PER_ROUND_MAX
+            || sizes.sum::<u64>() > WHOLE_REVISION_BYTES_MAX
+    }
+
+    /// About how much memory the event of a change takes. None if its key is not watched.
+    fn event_bytes(&self, change: &KeyChange) -> Option<u64> {
+        let key = change.key().filter(|key| self.keys.contains(key))?;
+        let before = change.before.iter().filter(|_| self.watch.want_previous);
+        let values: usize = before.chain(&change.after).map(Item::value_len).sum();
+        Some(EVENT_OVERHEAD_BYTES + (key.len() + values) as u64)
+    }
+
+    /// The key at which the watch resumes, if it has received nothing yet.
+    fn pending_resume_key(&self) -> Option<Bytes> {
+        if self.next_revision == self.watch.from && self.next_change_index == 0 {
+            self.resume_key.clone()
+        } else {
+            None
+        }
+    }
+
     /// The position in the history of the next change that the watcher must receive or skip.
     fn position(&self) -> Position {
         let revision = self.next_revision;
@@ -296,6 +338,7 @@ impl<C: Ord + Copy> Watchers<C> {
             want_previous: watcher.watch.want_previous,
             compacted: history.compacted_revision(),
             from: watcher.position(),
+            resume_key: watcher.pending_resume_key(),
             last: history.first_in_memory() - 1,
             bytes_max,
         })

@@ -80,7 +80,7 @@ impl<K: Ord + Copy> WatcherIndex<K> {
 
     /// Calls `each` for every watcher of the event's key.
     pub(super) fn for_each_match(&self, event: &Event, mut each: impl FnMut(K)) {
-        let key = event_key(event);
+        let key = event.key();
         for &watcher in self.key_and_prefix_watchers(key).flatten() {
             each(watcher);
         }
@@ -96,7 +96,7 @@ impl<K: Ord + Copy> WatcherIndex<K> {
     /// Estimates the work to copy an event to all of its watchers.
     pub(super) fn fan_out_cost(&self, event: &Event) -> usize {
         let watchers = self
-            .key_and_prefix_watchers(event_key(event))
+            .key_and_prefix_watchers(event.key())
             .map(BTreeSet::len)
             .sum::<usize>();
         watchers * MESSAGE_COST_IN_CHANGES + self.ranges.len() / RANGE_CHECKS_PER_COST_UNIT
@@ -105,7 +105,7 @@ impl<K: Ord + Copy> WatcherIndex<K> {
     /// The watchers that may match an event: those of its key and prefixes, and all range watchers.
     pub(super) fn candidate_watchers(&self, event: &Event) -> Vec<K> {
         let ranges = self.ranges.keys();
-        self.key_and_prefix_watchers(event_key(event))
+        self.key_and_prefix_watchers(event.key())
             .flatten()
             .chain(ranges)
             .copied()
@@ -120,13 +120,6 @@ impl<K: Ord + Copy> WatcherIndex<K> {
         let lengths = self.prefix_lengths.keys();
         let prefixes = lengths.filter_map(|&length| self.prefixes.get(key.get(..length)?));
         self.keys.get(key).into_iter().chain(prefixes)
-    }
-}
-
-fn event_key(event: &Event) -> &Bytes {
-    match event {
-        Event::Put { kv, .. } => &kv.key,
-        Event::Deleted { previous } => &previous.key,
     }
 }
 

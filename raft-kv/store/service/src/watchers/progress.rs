@@ -38,8 +38,8 @@ impl<C> Default for ProgressSchedule<C> {
 }
 
 impl<C: Ord + Copy> Watchers<C> {
-    /// Reports the progress of a watch as soon as this node has applied `revision`, unless the
-    /// watcher is unsynced then. Replaces an earlier request for the same watch.
+    /// Reports the progress of a watch as soon as this node has applied `revision`, and the
+    /// watcher is synced. Replaces an earlier request for the same watch.
     pub fn request_progress(&mut self, id: WatchId<C>, revision: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             let earlier = std::mem::replace(&mut watcher.requested_progress_revision, revision);
@@ -131,11 +131,12 @@ impl<C: Ord + Copy> Watchers<C> {
             work_left = work_left.saturating_sub(MESSAGE_COST_IN_CHANGES);
 
             // Skip unsynced watchers, because a progress message promises that all changes up to
-            // its revision were sent.
-            let watcher = self.watchers.get(&id);
-            if watcher.is_some_and(|watcher| watcher.is_synced_up_to(self.synced_revision))
+            // its revision were sent. Their requests return when they are synced.
+            if let Some(watcher) = self.watchers.get_mut(&id)
+                && watcher.is_synced_up_to(self.synced_revision)
                 && !self.flow_control.is_client_too_slow(id.0)
             {
+                watcher.requested_progress_revision = 0;
                 self.push_progress(id.0, vec![id.1], notifications);
             }
         }

@@ -92,7 +92,9 @@ fn of_store_request<'a>(
         } => of_transaction(transaction, check),
         KvRequest::Access => check(Requirement::Admin),
         KvRequest::Lease(lease_request) => of_lease_request(lease_request, check),
-        KvRequest::Watch(watch) | KvRequest::FilteredWatch(watch, _) => of_watch(watch, check),
+        KvRequest::Watch(watch)
+        | KvRequest::FilteredWatch(watch, _)
+        | KvRequest::ResumedWatch(watch, _) => of_watch(watch, check),
         // These requests need no permission, because they only affect watches of the same
         // connection.
         KvRequest::Unwatch { request: _ }

@@ -14,10 +14,12 @@
 //! revision, so a client can read at any readable revision and watch from there. As in etcd, the
 //! changes of the compacted revision lack their previous key-values, which belong to older ones.
 
+mod changed_keys;
+mod runs;
 mod search;
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -30,8 +32,8 @@ use super::cow_queue::CowQueue;
 use crate::item::Item;
 use crate::large_value::{FetchValue, read_skipping_evicted};
 use crate::state_hash_tags;
+use runs::{OpenRevisionRuns, RevisionRuns, open_runs};
 pub use search::SearchStep;
-use search::{OpenRevisionRuns, RevisionRuns, open_runs, without_sorted_keys};
 
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
@@ -87,6 +89,11 @@ impl KeyChange {
     /// The key that was changed.
     pub fn key(&self) -> Option<&[u8]> {
         self.item().map(Item::key)
+    }
+
+    /// 1 if the change created the key, -1 if it deleted the key, and otherwise 0.
+    fn key_count_delta(&self) -> i8 {
+        i8::from(self.after.is_some()) - i8::from(self.before.is_some())
     }
 
     fn is_in_range(&self, keys: &KeyRange) -> bool {
@@ -443,7 +450,7 @@ impl History {
 
         let events: Vec<_> = old.events.iter().map(KeyChange::compacted).collect();
         let mut new = RevisionChanges::new(revision, events.into(), old.totals_before);
-        new.runs = without_sorted_keys(&old.runs);
+        new.runs = old.runs.clone();
         let freed = old.retained_bytes - new.retained_bytes;
         // Shrink this revision's size by raising the total before it. The size is the difference
         // from the next revision's total, which stays unchanged.
@@ -495,24 +502,6 @@ impl History {
         }
     }
 
-    /// The keys in a range that changed after a revision, each with its item at that revision.
-    /// Takes time in proportion to the number of their changes since then.
-    pub(super) fn items_changed_since(
-        &self,
-        revision: Revision,
-        keys: &KeyRange,
-    ) -> BTreeMap<&[u8], Option<&Item>> {
-        let mut old_items = BTreeMap::new();
-        // The state at a revision includes that revision's own changes, so start after it.
-        for change in self.changes_in_range(keys, revision + 1) {
-            if let Some(key) = change.key() {
-                // The first change after the revision has the item at that revision.
-                old_items.entry(key).or_insert(change.before.as_ref());
-            }
-        }
-        old_items
-    }
-
     /// Compares the last revision that may have changed a key in a range with `revision`.
     pub(super) fn compare_last_change(&self, keys: &KeyRange, revision: Revision) -> Ordering {
         if self.may_have_changed(keys, revision.saturating_add(1)) {
@@ -541,9 +530,9 @@ impl History {
 
     /// Returns the changes from a revision on, of the given keys or of all keys. Stops after about
     /// `bytes_max` bytes or `scanned_max` visited changes, so the result may be empty though there
-    /// are more. If there are changes, it visits at least one revision. A later revision with more
-    /// than `scanned_max` changes is left for the next call. Compacted changes are returned while
-    /// they are still in memory.
+    /// are more. If there are changes, it visits at least one revision. A later revision that
+    /// exceeds one of the limits by itself is left for the next call. Compacted changes are
+    /// returned while they are still in memory.
     ///
     /// # Errors
     /// [`RevisionError::Compacted`] if `from` is no longer in memory.
@@ -573,7 +562,9 @@ impl History {
             && let Some(step) = search.next()
         {
             let revision = step.revision;
-            if revision > from && step.changes.len() > scanned_max {
+            let revision_bytes = self.size_bytes(revision, revision + 1);
+            let is_large = step.changes.len() > scanned_max || revision_bytes > bytes_max;
+            if revision > from && is_large && !step.changes.is_empty() {
                 break;
             }
 
@@ -588,7 +579,7 @@ impl History {
                 found.revisions_with_evicted_values.insert(revision);
             }
             if !events.is_empty() {
-                bytes += self.size_bytes(revision, step.next_revision);
+                bytes += revision_bytes;
                 found.changes.push(Change { revision, events });
             }
 

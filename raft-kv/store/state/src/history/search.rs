@@ -1,77 +1,19 @@
 //! Finds the changes of some keys in the history, without visiting all other changes.
-//!
-//! Consecutive revisions form a [`RevisionRun`], and consecutive short runs form a long run. A
-//! search that arrives at the start of a run looks its keys up there, and skips the run if it has
-//! none of them, as in a skip list. The first search sorts the keys of a run, so writes pay almost
-//! nothing.
-
-use std::sync::{Arc, OnceLock};
 
 use raft_kv_api::{KeyRange, Revision};
 
 use super::{History, KeyChange};
-use crate::item::Item;
-
-/// A long run (an indexed group of revisions that a search can skip) ends at this number of
-/// changes.
-const LONG_RUN_CHANGES: usize = 4096;
-/// A short run (an indexed group of revisions that a search can skip) ends at this number of
-/// changes.
-const SHORT_RUN_CHANGES: usize = 64;
-
-/// Looking up keys in a [`RevisionRun`] costs as much as visiting this number of changes.
-const LOOKUP_COST_IN_CHANGES: usize = 8;
-
-/// The long run and the short run that start at a revision. Each is `None` unless such a run is
-/// complete.
-pub(super) type RevisionRuns = [Option<Arc<RevisionRun>>; 2];
-
-/// An index of the keys that consecutive revisions have changed. The first revision owns the run,
-/// so the run is freed with that revision.
-pub(super) struct RevisionRun {
-    /// The first revision after the run.
-    end: Revision,
-    /// An item for each key that the run changes, in the order of the keys.
-    keys: OnceLock<Box<[Item]>>,
-}
-
-impl RevisionRun {
-    fn ending_before_revision(end: Revision) -> Arc<Self> {
-        let keys = OnceLock::new();
-        Arc::new(Self { end, keys })
-    }
-}
-
-/// A group of consecutive revisions that is still growing, and becomes a [`RevisionRun`] when it
-/// ends.
-#[derive(Clone, Copy)]
-pub(super) struct OpenRevisionRun {
-    first: Revision,
-    changes: usize,
-}
-
-pub(super) type OpenRevisionRuns = [OpenRevisionRun; 2];
-
-pub(super) fn open_runs(first: Revision) -> OpenRevisionRuns {
-    [OpenRevisionRun { first, changes: 0 }; 2]
-}
-
-/// Copies the runs without their sorted keys, whose items may have been discarded from the history.
-pub(super) fn without_sorted_keys(runs: &RevisionRuns) -> RevisionRuns {
-    runs.each_ref().map(|run| {
-        run.as_ref()
-            .map(|run| RevisionRun::ending_before_revision(run.end))
-    })
-}
 
 /// One step of a [search](History::search), which visits a revision or skips a run of revisions.
 #[derive(Debug)]
 pub struct SearchStep<'a> {
     /// The visited revision, or the first of the skipped revisions.
     pub revision: Revision,
-    /// All changes of the visited revision, also of other keys. Empty if the step has skipped
-    /// revisions.
+    /// The part of the visited revision that has all changes of the keys, and may have others.
+    /// Empty if the step has skipped revisions.
     pub changes: &'a [KeyChange],
+    /// The number of changes in the revision before that part.
+    pub first_change_index: usize,
     /// The revision at which the search continues.
     pub next_revision: Revision,
     /// The cost of the step, as a number of visited changes.
@@ -109,105 +51,45 @@ impl History {
     fn search_step(&self, keys: Option<&KeyRange>, revision: Revision) -> Option<SearchStep<'_>> {
         let kept = self.get(revision)?;
         let mut work = 0;
+        let mut part = 0..kept.events.len();
 
         if let Some(keys) = keys {
             for run in kept.runs.iter().flatten() {
-                let items = self.sorted_keys_of_run(run, revision, &mut work);
-                let first = items.partition_point(|item| item.key() < keys.start());
-                if !items
-                    .get(first)
-                    .is_some_and(|item| keys.contains(item.key()))
-                {
+                let found = self.keys_in_run(run, keys);
+                work += found.work;
+                if found.is_empty() {
                     return Some(SearchStep {
                         revision,
                         changes: &[],
+                        first_change_index: 0,
                         next_revision: run.end,
                         work,
                     });
                 }
+                part = found.part_of_single_revision().unwrap_or(part);
             }
         }
 
         Some(SearchStep {
             revision,
-            changes: &kept.events,
+            first_change_index: part.start,
             next_revision: revision + 1,
-            work: work + kept.events.len(),
+            work: work + part.len(),
+            changes: kept.events.get(part)?,
         })
-    }
-
-    /// The sorted keys of the run that starts at `first`. Adds the work for a lookup to `work`.
-    fn sorted_keys_of_run<'a>(
-        &self,
-        run: &'a RevisionRun,
-        first: Revision,
-        work: &mut usize,
-    ) -> &'a [Item] {
-        *work += LOOKUP_COST_IN_CHANGES;
-        if let Some(items) = run.keys.get() {
-            return items;
-        }
-
-        // Sort the keys outside of `get_or_init`, so that the node loop never waits for another
-        // thread.
-        let revisions = self.revisions_from(first).take((run.end - first) as usize);
-        let changes = revisions.flat_map(|changes| changes.events.iter());
-        let mut items: Vec<&Item> = changes.filter_map(KeyChange::item).collect();
-        *work += items.len();
-        // A stable sort is fast for large deletions, whose keys are in order already.
-        items.sort_by(|a, b| a.key().cmp(b.key()));
-        items.dedup_by(|a, b| a.key() == b.key());
-
-        run.keys
-            .get_or_init(|| items.into_iter().cloned().collect())
-    }
-
-    /// Ends the open short run if the next revision has many changes. That revision then begins a
-    /// run, so that each search can skip it.
-    pub(super) fn end_runs_before_large_revision(&mut self, changes: usize) {
-        if changes >= SHORT_RUN_CHANGES {
-            self.end_runs([LONG_RUN_CHANGES, 1]);
-        }
-    }
-
-    /// Adds the newest revision, which has this number of changes, to the open runs.
-    pub(super) fn extend_runs(&mut self, changes: usize) {
-        for open in &mut self.open_runs {
-            open.changes += changes;
-        }
-        self.end_runs([LONG_RUN_CHANGES, SHORT_RUN_CHANGES]);
-    }
-
-    /// Ends the open runs that have at least these numbers of changes.
-    fn end_runs(&mut self, changes_min: [usize; 2]) {
-        // A long run ends together with a short run. Otherwise, a search would jump over its start.
-        let end = self.next_revision();
-        let levels = self.open_runs.iter_mut().zip(changes_min).enumerate();
-        for (level, (open, changes_min)) in levels.rev() {
-            if open.changes < changes_min {
-                break;
-            }
-
-            // Attach the run to its first revision, unless that revision is no longer in memory.
-            let position = open.first.checked_sub(self.first_in_memory);
-            let first = position.and_then(|position| self.revisions.get_mut(position as usize));
-            if let Some(slot) = first.and_then(|first| first.runs.get_mut(level)) {
-                *slot = Some(RevisionRun::ending_before_revision(end));
-            }
-            open.first = end;
-            open.changes = 0;
-        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use bytes::Bytes;
     use fastrand::Rng;
 
     use super::*;
     use crate::Settings;
-    use crate::item::Metadata;
+    use crate::item::{Item, Metadata};
 
     fn put(key: &str) -> KeyChange {
         let metadata = Metadata {
@@ -239,7 +121,11 @@ mod tests {
             } else {
                 random.usize(1..4)
             };
-            let changes: Vec<_> = (0..count).map(|_| put(&key(&mut random))).collect();
+            let keys: BTreeSet<_> = (0..count).map(|_| key(&mut random)).collect();
+            let mut changes: Vec<_> = keys.iter().map(|key| put(key)).collect();
+            if random.bool() {
+                random.shuffle(&mut changes);
+            }
             history.push(changes, &settings);
             if round == 3800 {
                 history.compact(history.oldest_readable() + 100);
@@ -279,5 +165,22 @@ mod tests {
         assert_eq!(history.changes_in_range(&keys, 3).count(), 1);
         let work: usize = history.search(Some(&keys), 3).map(|step| step.work).sum();
         assert!(work < 2000, "{work}");
+    }
+
+    #[test]
+    fn history_search_visits_only_its_own_keys_in_a_large_revision() {
+        for is_shuffled in [false, true] {
+            let mut changes: Vec<_> = (0..10_000).map(|n| put(&format!("{n:04}"))).collect();
+            if is_shuffled {
+                Rng::with_seed(xtask_testing::seed()).shuffle(&mut changes);
+            }
+            let mut history = History::beginning_at(1);
+            history.push(changes, &Settings::default());
+
+            let keys = KeyRange::Key("5000".into());
+            let visited = history.search(Some(&keys), 1).flat_map(|step| step.changes);
+            let visited: Vec<_> = visited.filter_map(KeyChange::key).collect();
+            assert_eq!(visited, [b"5000"]);
+        }
     }
 }

@@ -336,6 +336,18 @@ fn watch_requests() -> Vec<Sample> {
             "010201 07 010170ac0201 0507",
         ),
         (
+            "resumed watch",
+            Value::Request(Request::App(KvRequest::ResumedWatch(
+                Watch {
+                    keys: KeyRange::Prefix("p".into()),
+                    from: 300,
+                    want_previous: true,
+                },
+                "pq".into(),
+            ))),
+            "010201 08 010170ac0201 027071",
+        ),
+        (
             "unwatch",
             Value::Request(Request::App(KvRequest::Unwatch { request: 300 })),
             "010201 03 ac02",
