@@ -531,3 +531,43 @@ fn at_a_terminal_history_suggests_a_revert_and_revert_asks_for_confirmation() {
     at_terminal(advice, "y\n");
     cli(&env, "diff --all --from 2").assert_prints("");
 }
+
+#[test]
+fn diff_and_revert_of_few_changes_do_not_read_the_other_keys() {
+    let env = TestEnv::new(1);
+    // Each state has 20 pages.
+    let before = put_numbered_keys(&env, 200, 100_000);
+    let changes = [
+        "put app/00001 first",
+        "put app/00001 second",
+        "delete app/00002",
+        "put app/new 1",
+        "put app/brief 1",
+        "delete app/brief",
+        "put other 1",
+    ];
+    run_shell_lines(&env, &changes);
+    let after = current_revision(&env);
+    let requests_before = env.cluster.requests(1);
+
+    cli(&env, &format!("diff --prefix app/ --from {before}"))
+        .assert_prints("change\tapp/00001\ndelete\tapp/00002\ncreate\tapp/new\n");
+
+    let requests = env.cluster.requests(1) - requests_before;
+    assert!(requests < 25, "{requests}");
+    cli(
+        &env,
+        &format!("diff --prefix app/ --from {after} --to {before}"),
+    )
+    .assert_prints("change\tapp/00001\ncreate\tapp/00002\ndelete\tapp/new\n");
+    cli(&env, &format!("revert --prefix app/ --to {before} --yes")).assert_exit_code(0);
+    cli(
+        &env,
+        &format!("diff --prefix app/ --from {before} --exit-code"),
+    )
+    .assert_exit_code(0);
+
+    // This revision can still be watched, but the one before it cannot be read.
+    cli(&env, &format!("compact {}", before + 1)).assert_exit_code(0);
+    cli(&env, &format!("diff --prefix app/ --from {before}")).assert_stderr_has("compacted");
+}

@@ -3,7 +3,7 @@
 use clap::Args;
 use raft_kv_client::api::Revision;
 
-use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
+use super::key_comparison::{KeyStreamComparison, ValueFormat};
 use super::key_selection::KeySelection;
 use super::value_options::ValueOptions;
 use super::{check_revision_exists, newest_revision};
@@ -97,8 +97,5 @@ async fn open_comparison(
     let to = args.to.unwrap_or(newest);
     check_revision_exists(args.from.max(to), newest)?;
 
-    Ok(KeyStreamComparison::new(
-        KeyStream::at_revision(&client, &keys, args.from),
-        KeyStream::at_revision(&client, &keys, to),
-    ))
+    KeyStreamComparison::of_revisions(&client, &keys, args.from, to).await
 }

@@ -11,6 +11,7 @@ use raft_kv_client::Client;
 use raft_kv_client::api::{KeyRange, KeyValue, Put, Revision};
 use serde_json::{Value, json};
 
+use super::changed_keys::read_changed_keys;
 use crate::failure::Failure;
 use crate::output::{Output, add_json_field, bytes_json};
 use crate::paging_and_batching::RangePages;
@@ -20,6 +21,8 @@ use crate::value_diff::{TextChange, as_text, excerpt_at_first_difference};
 /// One side of a comparison: a stream of key-values in key order, from the cluster or from a file.
 pub(super) enum KeyStream {
     Stored(ClusterKeyReader),
+    /// Only the keys that may differ from the other side.
+    Changed(VecDeque<KeyValue>),
     /// The records of a file or directory, sorted by key and without duplicates.
     Spooled(SpoolReader<Put>),
 }
@@ -37,6 +40,7 @@ impl KeyStream {
     async fn next_key_value(&mut self) -> Result<Option<KeyValue>, Failure> {
         match self {
             KeyStream::Stored(keys) => keys.next_key_value().await,
+            KeyStream::Changed(keys) => Ok(keys.pop_front()),
             KeyStream::Spooled(keys) => Ok(keys.read()?.map(|put| KeyValue {
                 key: put.key,
                 value: put.value,
@@ -84,6 +88,30 @@ impl KeyStreamComparison {
             next_old: None,
             next_new: None,
         }
+    }
+
+    /// Compares `keys` at two revisions, of which either may be the later one. `client` needs a time
+    /// limit for each request.
+    pub(super) async fn of_revisions(
+        client: &Client,
+        keys: &KeyRange,
+        old: Revision,
+        new: Revision,
+    ) -> Result<KeyStreamComparison, Failure> {
+        let Some(changed) = read_changed_keys(client, keys, old.min(new), old.max(new)).await?
+        else {
+            let stream = |revision| KeyStream::at_revision(client, keys, revision);
+            return Ok(Self::new(stream(old), stream(new)));
+        };
+
+        let (earlier, later): (Vec<_>, Vec<_>) = changed.into_values().unzip();
+        let [earlier, later] =
+            [earlier, later].map(|kvs| KeyStream::Changed(kvs.into_iter().flatten().collect()));
+        Ok(if old <= new {
+            Self::new(earlier, later)
+        } else {
+            Self::new(later, earlier)
+        })
     }
 
     /// The next key that differs in its existence, its value or its lease.

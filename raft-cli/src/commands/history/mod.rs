@@ -5,6 +5,7 @@
 //! - `key_selection` has the arguments that select keys.
 //! - `value_options` has the arguments that decide whether values are printed.
 //! - `replay` reads the changes between two revisions.
+//! - `changed_keys` reads the keys that these changes name.
 //! - `key_comparison` finds the differences between two states.
 //! - `sorted_file_keys` reads a state from a file or a directory.
 //! - `planned_transactions` has the writes that turn one state into another; `preview` prints them.
@@ -12,6 +13,7 @@
 //! - `history_capacity` finds out whether a change can be undone, also for `delete` and `import`.
 //! - `guarded_writer` writes only if the keys are unchanged since a preview, also for `delete`.
 
+mod changed_keys;
 pub(super) mod diff;
 pub(super) mod guarded_writer;
 pub(super) mod history_capacity;

@@ -1,6 +1,7 @@
 //! Reads the changes of keys between two revisions. A replay is a watch that ends at a given
 //! revision.
 
+use std::future::ready;
 use std::time::Duration;
 
 use raft_kv_client::api::{KeyRange, Revision};
@@ -33,9 +34,6 @@ impl Replay {
         }
 
         let watch = watch.await?;
-        // Request a progress notification for `last`. If that revision has not changed the keys,
-        // nothing else shows that the replay is complete.
-        watch.request_progress(last);
         Ok(Replay {
             client: client.clone(),
             watch,
@@ -46,13 +44,10 @@ impl Replay {
     /// The next changes, or None at the end. A large revision has several updates.
     pub(super) async fn next_update(&mut self) -> Result<Option<Update>, WatchError> {
         while self.watch.seen() < self.last {
-            let Ok(update) = timeout(QUORUM_CHECK_INTERVAL, self.watch.next_or_progress()).await
-            else {
-                // The watch is silent, so check that the cluster has a quorum. The node may still
-                // be searching its history, but the watch would also wait forever during an outage.
-                self.client.confirm_quorum().await?;
-                self.watch.request_progress(self.last);
-                continue;
+            let update = tokio::select! {
+                biased;
+                update = self.watch.next_or_progress() => update,
+                () = ready(()) => self.wait_for_update().await,
             };
 
             let update = update?;
@@ -64,5 +59,21 @@ impl Replay {
             }
         }
         Ok(None)
+    }
+
+    async fn wait_for_update(&mut self) -> Result<Update, WatchError> {
+        loop {
+            // If the last revision has not changed the keys, only a progress notification shows
+            // that the replay is complete. A watch that pauses or moves forgets this request.
+            self.watch.request_progress(self.last);
+            if let Ok(update) = timeout(QUORUM_CHECK_INTERVAL, self.watch.next_or_progress()).await
+            {
+                return update;
+            }
+
+            // The watch is silent, so check that the cluster has a quorum. The node may still be
+            // searching its history, but the watch would also wait forever during an outage.
+            self.client.confirm_quorum().await?;
+        }
     }
 }

@@ -10,7 +10,7 @@ use raft_kv_client::api::{Revision, Step};
 
 use super::guarded_writer::GuardedWriter;
 use super::history_capacity::{HistoryCapacity, is_compacted};
-use super::key_comparison::{KeyStream, KeyStreamComparison, ValueFormat};
+use super::key_comparison::{KeyStreamComparison, ValueFormat};
 use super::key_selection::KeySelection;
 use super::planned_transactions::{PlanCounts, TransactionReader, WritePlan};
 use super::preview::{ChangeSummary, Preview, nothing_changed_failure};
@@ -211,10 +211,8 @@ async fn preview_revert(
 ) -> Result<WritePlan, Failure> {
     let client = context.client_without_deadline();
     let keys = args.selection.keys();
-    let mut comparison = KeyStreamComparison::new(
-        KeyStream::at_revision(&client, &keys, preview_revision),
-        KeyStream::at_revision(&client, &keys, args.to),
-    );
+    let mut comparison =
+        KeyStreamComparison::of_revisions(&client, &keys, preview_revision, args.to).await?;
 
     let mut preview = Preview::new(
         &mut context.output,
