@@ -36,7 +36,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of a connection attempt. It is less than [`STATUS_TIMEOUT`], so that `status` can
 /// say why a member does not respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1250);
-/// How long to wait before polling the cluster again.
+/// The longest pause before polling the cluster again.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a finished command may take to close its session.
 pub(crate) const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(250);

@@ -8,9 +8,9 @@ use raft_kv_api::{NodeStatus, counted};
 use raft_kv_client::raw::{self, Overview};
 use raft_kv_client::{Cause, EndpointState, advanced};
 use raft_kv_command_line::advice;
-use raft_node_client::Health;
+use raft_node_client::{Health, PollPause};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::status::{SPLIT_BRAIN_HINT, fetch_overview_until, no_response_failure};
 use crate::arg_parsers::parse_nonzero_duration;
@@ -73,6 +73,7 @@ async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcom
     // entries up to there.
     let mut committed = None;
     let mut end = Instant::now() + args.wait.unwrap_or(CATCH_UP_TIMEOUT);
+    let mut pause = PollPause::up_to(RETRY_INTERVAL);
     loop {
         // Give the last check enough time for all requests. Otherwise it would always fail.
         let remaining = end.saturating_duration_since(Instant::now());
@@ -95,7 +96,7 @@ async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcom
         if is_healthy || Instant::now() + RETRY_INTERVAL >= end {
             return print_health(context, report);
         }
-        sleep(RETRY_INTERVAL).await;
+        pause.wait().await;
 
         // Reconnect if another cluster has appeared, because a client stays with its first cluster,
         // which may be about to halt. The shell keeps its client, so that later commands do not
@@ -221,9 +222,11 @@ async fn collect_health_warnings(
     };
 
     let mut lagging = find_lagging(&leader);
-    if !lagging.is_empty() {
-        // Under load, the newest entries are still on their way. Look again when they have arrived.
-        sleep(RETRY_INTERVAL).await;
+    let mut pause = PollPause::up_to(RETRY_INTERVAL / 4);
+    let end = Instant::now() + RETRY_INTERVAL;
+    // Under load, the newest entries are still on their way. Look again until they have arrived.
+    while !lagging.is_empty() && Instant::now() < end {
+        pause.wait().await;
         if let Some(leader) = fetch_leader_status(context, overview).await {
             lagging = find_lagging(&leader);
         }

@@ -4,8 +4,9 @@ use clap::{Args, Subcommand};
 use raft_kv_client::advanced;
 use raft_kv_client::api::ProblemKind;
 use raft_kv_client::raw::{Member, Overview, begin_leadership_transfer};
+use raft_node_client::PollPause;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::status::{fetch_overview, no_response_failure};
 use crate::context::{Context, RETRY_INTERVAL};
@@ -48,6 +49,7 @@ pub(super) async fn leader(context: &mut Context, args: LeaderArgs) -> Outcome {
 async fn transfer_leadership(context: &mut Context, to: Option<u64>) -> Outcome {
     let to = begin_leadership_transfer(&context.client(), to).await?;
 
+    let mut pause = PollPause::up_to(RETRY_INTERVAL);
     loop {
         let overview = fetch_overview(context).await;
         let leader = overview.leader().map(|leader| leader.id);
@@ -63,7 +65,7 @@ async fn transfer_leadership(context: &mut Context, to: Option<u64>) -> Outcome 
             return Err(Failure::new(Exit::Other, message)
                 .hint("`raft-cli status` shows how far behind each member is"));
         }
-        sleep(RETRY_INTERVAL).await;
+        pause.wait().await;
     }
 }
 
@@ -94,6 +96,7 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
     context.choose_cluster().await?;
 
     let mut previous_overview = None;
+    let mut pause = PollPause::up_to(RETRY_INTERVAL);
     loop {
         let overview = fetch_overview(context).await;
         if overview.leader().is_some() {
@@ -113,7 +116,7 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
         }
 
         previous_overview = Some(overview);
-        sleep(RETRY_INTERVAL).await;
+        pause.wait().await;
     }
 }
 

@@ -7,9 +7,9 @@ use clap::Subcommand;
 use raft_kv_client::raw::Overview;
 use raft_kv_client::{JoinAs, MemberChange, MemberInfo, MemberKind};
 use raft_kv_command_line::address::{host_and_port, split_list};
-use raft_node_client::member_infos;
+use raft_node_client::{PollPause, member_infos};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::leader::wait_for_leader;
 use super::status::{
@@ -324,6 +324,7 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
 /// Waits until all listed nodes are voters, so that a removal cannot leave fewer voters than the
 /// list has.
 async fn wait_until_all_vote(context: &Context, voters: &[(u64, String)]) -> Outcome {
+    let mut pause = PollPause::up_to(RETRY_INTERVAL);
     loop {
         let overview = wait_for_leader(context).await?;
         let members = overview.leader().map_or(&[][..], |leader| &leader.members);
@@ -337,7 +338,7 @@ async fn wait_until_all_vote(context: &Context, voters: &[(u64, String)]) -> Out
             return Err(Failure::new(Exit::Other, message)
                 .hint("start it, and repeat this command with a longer --timeout"));
         }
-        sleep(RETRY_INTERVAL).await;
+        pause.wait().await;
     }
 }
 
@@ -368,6 +369,7 @@ async fn wait_for_node_start(
     }
 
     let until = context.deadline.min(Instant::now() + NODE_START_TIMEOUT);
+    let mut pause = PollPause::up_to(RETRY_INTERVAL);
     loop {
         let deadline = context.deadline.min(until + context.status_timeout());
         let overview = fetch_overview_until(context, deadline).await;
@@ -382,7 +384,7 @@ async fn wait_for_node_start(
         if advice.is_none() || Instant::now() + RETRY_INTERVAL >= until {
             return (members, advice);
         }
-        sleep(RETRY_INTERVAL).await;
+        pause.wait().await;
     }
 }
 
@@ -401,8 +403,9 @@ async fn wait_for_promotion(
     };
     let mut errors = String::new();
 
+    let mut pause = PollPause::up_to(RETRY_INTERVAL);
     while !votes(&members) && Instant::now() + RETRY_INTERVAL < context.deadline {
-        sleep(RETRY_INTERVAL).await;
+        pause.wait().await;
         let overview = fetch_overview(context).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);

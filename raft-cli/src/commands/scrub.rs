@@ -6,9 +6,10 @@ use clap::Args;
 use raft_kv_api::{CorruptFile, RequestError, ScrubReport, bytes_text, counted};
 use raft_kv_client::raw::{self, Member};
 use raft_kv_client::{Client, EndpointState};
+use raft_node_client::PollPause;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::status::{fetch_overview, no_response_failure};
 use crate::arg_parsers::parse_nonzero_duration;
@@ -104,8 +105,9 @@ async fn scrub_node(
 
     let mut report = request_report(!args.last).await?;
     let mut progress_at = Instant::now();
+    let mut pause = PollPause::up_to(RETRY_INTERVAL);
     while !args.no_wait && !is_intact(&report) {
-        sleep(RETRY_INTERVAL).await;
+        pause.wait().await;
         let is_overdue = progress_at.elapsed() >= args.wait.unwrap_or(PROGRESS_TIMEOUT_DEFAULT);
 
         match request_report(false).await {

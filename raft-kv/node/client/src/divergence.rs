@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::machine::Extension;
 use super::overview::{is_same_incarnation, started_members};
-use super::{AdminError, Cause, Client, Overview};
+use super::{AdminError, Cause, Client, Overview, PollPause};
 
 /// How long to wait for a member that seems to be down: five round trips of 300 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -19,7 +19,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// hashes. A follower that received a snapshot instead of the entry has no hash, so it needs
 /// another entry. The time doubles with each request.
 const INITIAL_HASH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause between two polls for hashes, or two attempts to request them.
+/// The longest pause between two polls for hashes, and the pause between two attempts to request
+/// them.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a divergence check: the members' state hashes after the same log entry.
@@ -159,6 +160,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let mut hash_timeout = INITIAL_HASH_TIMEOUT;
         let mut ask_again_at = Instant::now() + hash_timeout;
         let mut result = Err(DivergenceCheckError::NoCommonEntry);
+        let mut pause = PollPause::up_to(POLL_INTERVAL);
         // Poll for the hashes, because the members apply the entry at different times.
         loop {
             let overview = self.overview_before(deadline).await;
@@ -184,7 +186,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 }
                 None => {}
             }
-            sleep(POLL_INTERVAL).await;
+            pause.wait().await;
         }
     }
 

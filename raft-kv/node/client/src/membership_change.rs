@@ -4,11 +4,11 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use raft_node_protocol::{Admin, AdminReply, Protocol, RequestError};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::admin::{RETRY_DELAY, STATUS_TIMEOUT};
 use crate::machine::Extension;
-use crate::{AdminError, Cause, Client, MemberInfo, member_infos};
+use crate::{AdminError, Cause, Client, MemberInfo, PollPause, member_infos};
 
 /// A change of the membership. The leader makes one at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,6 +163,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let client = self.until(deadline);
         let to = client.begin_leadership_transfer(to).await?;
 
+        let mut pause = PollPause::up_to(RETRY_DELAY);
         loop {
             // A member that hangs must not use up the time.
             let overview = client.overview_of_live_nodes(STATUS_TIMEOUT).await;
@@ -172,7 +173,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(AdminError::Unknown(Cause::Deadline.into()));
             }
-            sleep(RETRY_DELAY).await;
+            pause.wait().await;
         }
     }
 

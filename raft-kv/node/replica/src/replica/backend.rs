@@ -72,16 +72,20 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Advances a defragmentation, and the replacement of corrupt log segments.
     pub(super) fn maintain_files(&mut self) {
-        if self.local.now_ticks < self.next_file_maintenance_ticks || self.local.is_stopped {
+        if self.local.is_stopped {
             return;
         }
-        self.next_file_maintenance_ticks = self.local.now_ticks + FILE_MAINTENANCE_INTERVAL_TICKS;
 
         let has_freed_space = |at| {
             let garbage_since = self.backend.report().garbage_since;
             garbage_since.is_none_or(|since| since > at)
         };
         self.defragmentation.poll(has_freed_space, &mut self.local);
+
+        if self.local.now_ticks < self.next_file_maintenance_ticks {
+            return;
+        }
+        self.next_file_maintenance_ticks = self.local.now_ticks + FILE_MAINTENANCE_INTERVAL_TICKS;
         self.corruption.on_backend_report(&self.backend.report());
         self.corruption
             .retry_segment_retirement(&self.local, &mut self.actions);
