@@ -18,7 +18,7 @@ use super::nodes::{Nodes, Setup};
 use super::profile::Profile;
 use Api::{Etcd, Native, State};
 
-pub(super) const LOADS: [Load; 22] = [
+pub(super) const LOADS: [Load; 23] = [
     Load::new("etcd-get", Etcd, Get),
     Load::new("etcd-get-32", Etcd, Get).in_batches(),
     Load::new("etcd-get-follower", Etcd, Get).at_follower(),
@@ -33,6 +33,7 @@ pub(super) const LOADS: [Load; 22] = [
     Load::new("native-get-32", Native, Get).in_batches(),
     Load::new("native-get-follower", Native, Get).at_follower(),
     Load::new("native-page", Native, Page),
+    Load::new("native-page-past", Native, Page).after_overwriting(),
     Load::new("native-put", Native, Put),
     Load::new("native-put-32", Native, Put).in_batches(),
     Load::new("native-range", Native, Range),
@@ -65,6 +66,8 @@ pub(super) struct Load {
     operation: Operation,
     batch_size: u64,
     is_at_follower: bool,
+    /// Whether all keys are put again, so that a page has only values from the history.
+    overwrites_keys: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -82,6 +85,7 @@ impl Load {
             operation,
             batch_size: 1,
             is_at_follower: false,
+            overwrites_keys: false,
         }
     }
 
@@ -92,6 +96,11 @@ impl Load {
 
     const fn at_follower(mut self) -> Load {
         self.is_at_follower = true;
+        self
+    }
+
+    const fn after_overwriting(mut self) -> Load {
+        self.overwrites_keys = true;
         self
     }
 
@@ -106,6 +115,9 @@ impl Load {
         let mut nodes = Nodes::start(setup, dir)?;
         elect(&mut nodes)?;
         if self.binary() == NodeBinary::Store {
+            fill(&nodes)?;
+        }
+        if self.overwrites_keys {
             fill(&nodes)?;
         }
         // The followers learn the commit index.
