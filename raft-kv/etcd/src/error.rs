@@ -11,7 +11,10 @@ use raft_kv_client::{
     AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
     WriteError, WriteRejection,
 };
-use raft_node_protocol::Exclusion;
+use raft_node_protocol::{Exclusion, shorten_quotation};
+
+/// The longest text of an error that may quote its request. No memory budget counts errors.
+const ERROR_TEXT_CHARS_MAX: usize = 500;
 
 /// The gRPC status codes that this API uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,7 +89,7 @@ impl Status {
     pub(crate) fn invalid_argument(reason: impl std::fmt::Display) -> Self {
         Self {
             code: Code::InvalidArgument,
-            text: reason.to_string().into(),
+            text: shorten_quotation(&reason.to_string(), ERROR_TEXT_CHARS_MAX).into(),
             problem_kind: None,
         }
     }
@@ -122,12 +125,12 @@ statuses! {
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
     STREAM_OVERLOADED = Unavailable "etcdserver: too many streams, or too many requests in this one";
     NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no quorum confirms who may save a snapshot, or that this node has caught up; if the quorum is lost permanently, stop this node and recover a backup from its data directory", BackupNeedsMajority;
-    TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
+    TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches; a node serves 50,000, of which 2,000 may be of ranges other than short prefixes, and one user gets at most half";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
     RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would have more than 1 MiB of previous values; read the keys first, and leave out prev_kv";
     APPLIED_WITHOUT_READS = Unknown "etcdserver: the transaction was applied, but the answers to its reads are too large or no longer available";
     APPLIED_WITHOUT_RESPONSE = Unknown "etcdserver: the request was applied, but this node has no memory for its answer";
-    READ_TOO_LARGE = ResourceExhausted "etcdserver: a sorted answer, or that of a transaction, has at most 64 MiB; read a smaller range, or in the order of the keys";
+    READ_TOO_LARGE = ResourceExhausted "etcdserver: a sorted answer, or that of a transaction, has at most 64 MiB and 700,000 keys; read a smaller range, or in the order of the keys";
     MESSAGE_TOO_LARGE = ResourceExhausted "etcdserver: the answer exceeds the 4 GiB of a gRPC message; use a limit, or RangeStream";
     AUTH_NOT_ENABLED = FailedPrecondition "etcdserver: authentication is not enabled";
     LEASE_EXISTS = FailedPrecondition "etcdserver: lease already exists";

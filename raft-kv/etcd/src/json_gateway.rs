@@ -242,6 +242,32 @@ mod tests {
         }
     }
 
+    #[test]
+    fn error_does_not_quote_a_text_that_is_in_the_wrong_place() {
+        let text = format!(r#""{}""#, "secret!".repeat(10_000));
+        for document in [
+            text.clone(),
+            format!(r#"{{"success": {text}}}"#),
+            format!(r#"{{"success": [{text}]}}"#),
+            format!(r#"{{"compare": [{{"result": {text}}}]}}"#),
+            format!(r#"{{"compare": [{{"version": {text}}}]}}"#),
+            format!(r#"{{"compare": [{{"key": {text}}}]}}"#),
+        ] {
+            let error = decode::<TxnRequest>("etcdserverpb.KV/Txn", &document).unwrap_err();
+            assert!(!error.text.contains("secret"), "{:.200}", error.text);
+        }
+    }
+
+    #[test]
+    fn error_stays_short_whatever_its_reason_quotes() {
+        let name = "\u{7f}".repeat(1 << 20);
+        let reason = raft_node_protocol::access::check_name(&name).unwrap_err();
+        assert!(reason.len() < 1000, "{}", reason.len());
+
+        let bytes = encode_error(&Status::invalid_argument(name)).len();
+        assert!(bytes < 4096, "{bytes}");
+    }
+
     /// The chunk size does not change the JSON, so every response can be written in chunks.
     #[test]
     fn protobuf_response_converts_to_the_same_json_for_any_chunk_size() {

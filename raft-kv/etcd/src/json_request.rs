@@ -55,7 +55,7 @@ impl<'de> DeserializeSeed<'de> for MessageEncoder<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, document: D) -> Result<(), D::Error> {
-        document.deserialize_map(self)
+        document.deserialize_any(self)
     }
 }
 
@@ -64,6 +64,11 @@ impl<'de> Visitor<'de> for MessageEncoder<'_> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
+    }
+
+    /// Rejects a text without quoting it, because it may be long or secret.
+    fn visit_str<E: Error>(self, _: &str) -> Result<(), E> {
+        Err(E::custom("expected an object"))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {

@@ -1,6 +1,5 @@
 //! The Lease service. The front end renews a lease only when a client asks for it.
 
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::poll_immediate;
@@ -10,33 +9,23 @@ use raft_kv_api::{
 };
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{all_leases, lease_request, write};
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
 
 use crate::error::{
     NO_SUCH_LEASE, READ_TOO_LARGE, Status, TOO_MANY_REQUESTS, TTL_TOO_LARGE, UNEXPECTED_REPLY,
 };
+use crate::in_memory_results::IN_MEMORY_RESULT_BYTES_MAX;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use crate::put_delete_compact::clamp_to_unsigned;
-use crate::range::IN_MEMORY_RESULT_BYTES_MAX;
 use crate::stream_outbox::Outbox;
 use crate::stream_pipeline::Pipeline;
-use crate::{Call, RequestReader, ResponseSender, lock};
+use crate::{Call, RequestReader, ResponseSender};
 
 /// The shortest time to live in etcd, in seconds.
 const TTL_SECONDS_MIN: i64 = 2;
-/// The number of lease renewals at which a batch (round) is sent without further delay.
-const RENEWALS_PER_FULL_ROUND: usize = 64;
-/// How much each concurrent renewal adds to the time between two rounds. If renewals arrive at
-/// shorter intervals than this, the rounds grow. Otherwise they shrink.
-const ROUND_DELAY_PER_RENEWAL: Duration = Duration::from_millis(1);
-/// The longest that a renewal waits for its round. It limits the throughput of a client that renews
-/// its leases one after the other, while other clients renew too.
-const RENEWAL_ROUND_INTERVAL_MAX: Duration = Duration::from_millis(4);
 /// The memory overhead of each key in a `LeaseTimeToLive` response.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -125,74 +114,10 @@ pub(crate) async fn keep_alive(
     result
 }
 
-/// Batches the lease renewals of all streams of a node into rounds. The renewals of a round go to
-/// the leader together, and share the heartbeats that confirm its leadership.
-///
-/// The time between two rounds grows with the number of concurrent renewals. Their rate would not
-/// show concurrency, because one client that waits for each response can renew just as often.
-///
-/// A renewal is only ever delayed, so its round still begins after its request has arrived.
-#[derive(Default)]
-pub(crate) struct RenewalRounds {
-    newest_round: Mutex<RenewalRound>,
-    round_full: Notify,
-    /// Counts the renewals in progress: each of them holds a clone.
-    in_progress: Arc<()>,
-}
-
-#[derive(Default)]
-struct RenewalRound {
-    /// When the round starts, which may be in the future.
-    start: Option<Instant>,
-    renewal_count: usize,
-}
-
-impl RenewalRounds {
-    /// Waits until the round of a renewal starts. The renewal counts as in progress until the
-    /// result is dropped.
-    async fn wait_for_renewal_round(&self) -> Arc<()> {
-        let others = Arc::strong_count(&self.in_progress) - 1;
-        let in_progress = self.in_progress.clone();
-
-        let round_full = self.round_full.notified();
-        if let Some(start) = self.join_round(Instant::now(), others) {
-            let _ = timeout_at(start, round_full).await;
-        }
-        in_progress
-    }
-
-    /// Adds a renewal to a round, while `others` renewals are in progress. Returns when the round
-    /// starts, or None if it starts at once.
-    fn join_round(&self, now: Instant, others: usize) -> Option<Instant> {
-        let mut newest = lock(&self.newest_round);
-        if newest.start.is_none_or(|start| start <= now) {
-            // Estimate the concurrency from the last round too, which may have ended just before
-            // this renewal arrived.
-            let concurrent = others.max(newest.renewal_count.saturating_sub(1));
-            let factor = u32::try_from(concurrent).unwrap_or(u32::MAX);
-            let interval = RENEWAL_ROUND_INTERVAL_MAX.min(ROUND_DELAY_PER_RENEWAL * factor);
-            let earliest = newest.start.map_or(now, |started| started + interval);
-            *newest = RenewalRound {
-                start: Some(earliest.max(now)),
-                renewal_count: 0,
-            };
-        }
-
-        newest.renewal_count += 1;
-        if newest.renewal_count == RENEWALS_PER_FULL_ROUND {
-            newest.start = Some(now);
-            self.round_full.notify_waiters();
-        }
-        newest.start.filter(|start| *start > now)
-    }
-}
-
 /// Renews one lease. If the lease is gone, the response has a time to live of 0, and its header
 /// needs a separate read of the store.
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = id.cast_unsigned();
-    let _in_progress = call.front_end.renewal_rounds.wait_for_renewal_round().await;
-
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
         Err(ReadError::Rejected(RequestError::App(KvError::NoSuchLease))) => {
@@ -219,8 +144,12 @@ pub(crate) async fn time_to_live(
     let mut memory = None;
 
     loop {
-        let after = keys.last().cloned().unwrap_or_default();
-        let query = LeaseRequest::Info { lease, after };
+        let query = if request.keys {
+            let after = keys.last().cloned().unwrap_or_default();
+            LeaseRequest::Info { lease, after }
+        } else {
+            LeaseRequest::time_to_live(lease)
+        };
         let (header, LeaseReply::Info(info)) = lease_request(&call.client, query).await? else {
             return Err(UNEXPECTED_REPLY);
         };
@@ -279,61 +208,4 @@ pub(crate) async fn list_leases(
         header: call.response_header(&header, header.revision),
         leases: leases.collect(),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn only_concurrent_lease_renewals_are_delayed_for_batching() {
-        let rounds = RenewalRounds::default();
-        for _ in 0..1000 {
-            assert!(
-                poll_immediate(rounds.wait_for_renewal_round())
-                    .await
-                    .is_some()
-            );
-        }
-
-        let _in_progress = rounds.wait_for_renewal_round().await;
-        assert!(
-            poll_immediate(rounds.wait_for_renewal_round())
-                .await
-                .is_none()
-        );
-    }
-
-    #[test]
-    fn renewals_are_batched_only_while_they_are_concurrent() {
-        const ROUND_TRIP: Duration = Duration::from_micros(600);
-        let rounds = RenewalRounds::default();
-        let mut now = Instant::now();
-        let mut starts: Vec<Instant> = Vec::new();
-
-        for _ in 0..2000 {
-            now += Duration::from_micros(500);
-            let ended = starts.partition_point(|&start| start + ROUND_TRIP <= now);
-            let start = rounds.join_round(now, starts.len() - ended).unwrap_or(now);
-            assert!(start <= now + RENEWAL_ROUND_INTERVAL_MAX);
-            starts.push(start);
-        }
-        starts.dedup();
-        assert!(starts.len() < 270, "{} rounds in a second", starts.len());
-
-        now += 2 * RENEWAL_ROUND_INTERVAL_MAX;
-        assert_eq!(rounds.join_round(now, 0), None);
-        assert_eq!(rounds.join_round(now + ROUND_TRIP, 0), None);
-    }
-
-    #[test]
-    fn full_batch_of_lease_renewals_is_sent_at_once() {
-        let rounds = RenewalRounds::default();
-        let now = Instant::now();
-        rounds.join_round(now, 0);
-
-        let waiting = std::iter::from_fn(|| rounds.join_round(now, 1));
-
-        assert_eq!(waiting.count(), RENEWALS_PER_FULL_ROUND - 1);
-    }
 }

@@ -18,6 +18,7 @@
 mod authentication;
 mod connection_fairness;
 mod error;
+mod in_memory_results;
 mod json_gateway;
 mod json_request;
 mod json_response;
@@ -154,7 +155,6 @@ pub struct FrontEnd {
     /// The highest revision sent in a response header. A new watch gets no event up to it.
     highest_sent_revision: AtomicU64,
     large_read_permits: Semaphore,
-    renewal_rounds: lease::RenewalRounds,
     feed_sharing_permits: Arc<Semaphore>,
     password_hashing: password::PasswordHashing,
     /// This node has applied all changes of users from before this time. Locked while it catches
@@ -319,7 +319,6 @@ impl FrontEnd {
             highest_sent_term: AtomicU64::new(0),
             highest_sent_revision: AtomicU64::new(0),
             large_read_permits: Semaphore::new(CONCURRENT_LARGE_READS_MAX),
-            renewal_rounds: lease::RenewalRounds::default(),
             feed_sharing_permits: Arc::new(Semaphore::new(watch_feeds::FEED_SHARING_WATCHES_MAX)),
             password_hashing: password::PasswordHashing::new(),
             users_synced_at: tokio::sync::Mutex::new(None),

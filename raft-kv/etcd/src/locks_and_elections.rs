@@ -213,9 +213,7 @@ async fn follow_lease(
         let request = if is_own {
             LeaseRequest::KeepAlive { lease }
         } else {
-            // Skip the list of the lease's keys.
-            let after = Bytes::from_static(&[0xff]);
-            LeaseRequest::Info { lease, after }
+            LeaseRequest::time_to_live(lease)
         };
 
         let requested_at = Instant::now();

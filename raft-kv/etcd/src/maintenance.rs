@@ -16,6 +16,7 @@ use raft_kv_client::raw::{
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError, raw};
 use raft_node_protocol::Availability;
 use raft_node_protocol::etcdctl_padding::etcd_padding;
+use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -235,14 +236,19 @@ pub(crate) async fn hash_keys(
     // Seed the hash as etcd does, so that an empty store has the same hash, and not 0, which JSON
     // would omit.
     let mut hash = crc32c::crc32c(b"key");
+    let mut encoded = Vec::new();
     loop {
         let _permit = call.acquire_large_read_permit().await;
         let Some(kvs) = pages.next_page(&call).await? else {
             break;
         };
+
+        encoded.clear();
         for kv in kvs.into_iter().map(to_etcd_key_value) {
-            hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
+            kv.encode_length_delimited(&mut encoded)
+                .expect("a vector grows as needed");
         }
+        hash = crc32c::crc32c_append(hash, &encoded);
     }
 
     // Find the compacted revision by reading revision 1: the error names the oldest revision.
@@ -303,7 +309,7 @@ async fn send_backup(mut backup: BackupStream, replies: ResponseSender) -> Resul
         version: VERSION.to_owned(),
     };
 
-    let mut sha256 = hmac_sha256::Hash::new();
+    let mut sha256 = Sha256::new();
     while let Some(chunk) = backup.next().await? {
         let hashed = chunk.clone();
         // Hash on a blocking thread, because a chunk takes milliseconds, and would block other

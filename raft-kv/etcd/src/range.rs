@@ -20,8 +20,9 @@ use tokio::time::Instant;
 
 use crate::error::{
     COMPACTED, COMPACTED_DURING_READ, MESSAGE_TOO_LARGE, RANGE_STREAM_FILTER_UNSUPPORTED,
-    RANGE_STREAM_SORT_UNSUPPORTED, READ_TOO_LARGE, Status,
+    RANGE_STREAM_SORT_UNSUPPORTED, Status,
 };
+use crate::in_memory_results::{detach_from_pages, read_whole_result};
 use crate::memory_budgets::Reservation;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
@@ -33,8 +34,6 @@ use crate::response_body::{
 use crate::unary_calls::{UnaryResponse, attach_reservation};
 use crate::{Call, ResponseSender, range_encoding, spawn_stream};
 
-/// The limit on a response that has to be in memory as a whole, in bytes of keys and values.
-pub(crate) const IN_MEMORY_RESULT_BYTES_MAX: usize = 64 << 20;
 /// The largest `Range` response in key order that is buffered. Larger ones are sent page by page.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The largest page: a reply of the store has 1 MiB, or one key-value.
@@ -176,13 +175,7 @@ impl RangePages {
         if is_filtered {
             let query = &self.query;
             kvs.retain(|kv| query.is_within_bounds(kv.create_revision, kv.mod_revision));
-
-            // Copy the keys that remain, because a single slice would keep the whole reply in
-            // memory.
-            for kv in &mut kvs {
-                kv.key = Bytes::copy_from_slice(&kv.key);
-                kv.value = Bytes::copy_from_slice(&kv.value);
-            }
+            detach_from_pages(&mut kvs);
         }
 
         match remaining_limit {
@@ -228,7 +221,7 @@ impl RangePages {
 
     /// Reads the first page. If more pages follow, also acquires a permit for a large read. If it
     /// has to wait for the permit, it drops the page, rewinds, and returns no keys.
-    async fn first_page<'a>(
+    pub(crate) async fn first_page<'a>(
         &mut self,
         call: &'a Call,
     ) -> Result<(Vec<KeyValue>, Option<SemaphorePermit<'a>>), Status> {
@@ -495,46 +488,9 @@ async fn send_pages<M: Message>(
     }
 }
 
-/// Reads the whole result of a query into memory, up to [`IN_MEMORY_RESULT_BYTES_MAX`].
-pub(crate) async fn read_whole_result(
-    call: &Call,
-    query: &Query,
-    mode: ReadMode,
-) -> Result<(Header, QueryReply), Status> {
-    if let Some(result) = try_sort_and_filter_in_store(call, query, mode).await? {
-        return Ok(result);
-    }
-
-    let sorts = query.sort_by != SortBy::Key && !query.count_only;
-    let unsorted = Query {
-        // When sorting, read without the limit: only the sorted keys tell which are within it.
-        limit: if sorts { 0 } else { query.limit },
-        keys_only: query.keys_only && query.sort_by != SortBy::Value,
-        ..query.clone()
-    };
-
-    let mut pages = RangePages::new(unsorted, mode);
-    let map_error = |error| make_compaction_retryable(error, query.revision == 0);
-    let (mut kvs, _permit) = pages.first_page(call).await.map_err(map_error)?;
-    let mut bytes = key_value_bytes(&kvs);
-    while let Some(page) = pages.next_page(call).await.map_err(map_error)? {
-        bytes += key_value_bytes(&page);
-        if bytes > IN_MEMORY_RESULT_BYTES_MAX {
-            return Err(READ_TOO_LARGE);
-        }
-        kvs.extend(page);
-    }
-
-    let (header, mut reply) = pages.build_reply(kvs);
-    if sorts {
-        query.sort_and_limit(&mut reply);
-    }
-    Ok((header, reply))
-}
-
 /// Lets the store sort and filter. None if the query does neither, if its result exceeds one reply,
 /// or if the store would have to visit too many keys.
-async fn try_sort_and_filter_in_store(
+pub(crate) async fn try_sort_and_filter_in_store(
     call: &Call,
     query: &Query,
     mode: ReadMode,
@@ -560,11 +516,6 @@ pub(crate) fn make_compaction_retryable(error: Status, reads_latest: bool) -> St
     } else {
         error
     }
-}
-
-/// Returns the total size of the keys and values, in bytes.
-pub(crate) fn key_value_bytes(kvs: &[KeyValue]) -> usize {
-    kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
 fn buffered_result(call: &Call, result: (Header, QueryReply)) -> RangeResult {

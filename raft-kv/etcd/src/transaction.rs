@@ -18,6 +18,7 @@ use crate::error::{
     APPLIED_WITHOUT_READS, DUPLICATE_KEY, KEY_NOT_FOUND, READ_TOO_LARGE, Status,
     TOO_MANY_OPERATIONS, TOO_MANY_REQUESTS, UNEXPECTED_REPLY,
 };
+use crate::in_memory_results::{ResultSize, read_whole_result};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -28,10 +29,7 @@ use crate::proto::etcdserverpb::{
 use crate::put_delete_compact::{
     delete_command, put_command, range_response, to_etcd_key_value, to_key_range, to_query,
 };
-use crate::range::{
-    IN_MEMORY_RESULT_BYTES_MAX, ReadMode, key_value_bytes, make_compaction_retryable,
-    read_whole_result,
-};
+use crate::range::{ReadMode, make_compaction_retryable};
 
 /// The most comparisons of a transaction, and the most steps in each of its branches.
 const OPERATIONS_MAX: usize = 128;
@@ -204,7 +202,7 @@ async fn txn_with_deferred_reads(
 
     let replies = call.reply_memory();
     let mut memory = Vec::new();
-    let mut bytes = 0;
+    let mut size = ResultSize::default();
     for (query, read_result) in reads.into_iter().filter(|(query, _)| is_deferred(query)) {
         let reads_latest = query.revision == 0;
         let query = Query {
@@ -222,13 +220,12 @@ async fn txn_with_deferred_reads(
             Err(error) => return Err(make_compaction_retryable(error, reads_latest)),
         };
 
-        bytes += key_value_bytes(&read_result.kvs);
-        if bytes > IN_MEMORY_RESULT_BYTES_MAX {
+        if size.add(&read_result.kvs).is_err() {
             return Err(too_large);
         }
 
         // These keys stay in memory during the next read, so they need a reservation.
-        match replies.try_reserve(key_value_bytes(&read_result.kvs)) {
+        match replies.try_reserve(read_result.content_bytes()) {
             Some(reserved) => memory.push(reserved),
             None if has_changed => return Err(too_large),
             None => return Err(TOO_MANY_REQUESTS),

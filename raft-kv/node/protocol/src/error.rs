@@ -94,6 +94,18 @@ impl<E: AppError> RequestError<E> {
     }
 }
 
+/// Returns the first `chars_max` characters of a text that an error quotes, and `...` if it has
+/// more.
+#[must_use]
+pub fn shorten_quotation(text: &str, chars_max: usize) -> String {
+    let mut chars = text.chars();
+    let mut shortened: String = chars.by_ref().take(chars_max).collect();
+    if chars.next().is_some() {
+        shortened.push_str("...");
+    }
+    shortened
+}
+
 /// The error for a request that the node cannot decode.
 #[must_use]
 pub fn undecodable_request_error<E: AppError>(error: DecodeError) -> RequestError<E> {

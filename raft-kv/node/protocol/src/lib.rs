@@ -44,7 +44,9 @@ pub use availability::{Availability, Exclusion};
 pub use command::{
     Command, IMPOSSIBLE_SESSION, SessionId, SessionReply, validate_sequence_numbers,
 };
-pub use error::{LeaderHint, RequestError, check_size_limit, undecodable_request_error};
+pub use error::{
+    LeaderHint, RequestError, check_size_limit, shorten_quotation, undecodable_request_error,
+};
 pub use problem::{Advisor, Problem, ProblemKind};
 pub use protocol_trait::{
     AppError, LogOperation, MessageValue, Never, Opaque, OpaqueCommand, Protocol, RequestKind,

@@ -52,7 +52,9 @@ impl StoreRead {
                 return exceeds(BUSY_LOOP_READ_KEYS_MAX)
                     && (exceeds(NODE_LOOP_READ_KEYS_MAX) || !has_time());
             }
-            Self::Lease(LeaseRequest::Info { lease, .. }) => store.lease_key_count(*lease),
+            Self::Lease(LeaseRequest::Info { lease, after }) => {
+                store.lease_key_count_from(*lease, after)
+            }
             Self::Lease(LeaseRequest::List { .. }) => store.lease_count(),
             Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => 1,
         };
@@ -183,7 +185,7 @@ fn effective_limit(limit: u64, max: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use raft_core::Index;
-    use raft_kv_api::{KeyRange, Operation, Put, QueryReply, SortBy, Step};
+    use raft_kv_api::{Grant, KeyRange, Operation, Put, QueryReply, SortBy, Step};
     use raft_kv_state::{Settings, with_sessions};
 
     use super::*;
@@ -251,6 +253,34 @@ mod tests {
         for (query, count) in [(all, 100_001), (smaller, 2), (count, 100_001)] {
             assert_eq!(run_query(&mut store, query).unwrap().count, count);
         }
+    }
+
+    #[test]
+    fn time_to_live_of_a_lease_visits_none_of_its_keys() {
+        let mut store = Store::new(Settings::default());
+        let lease = 7;
+        let grant = Grant {
+            ttl_ms: 9000,
+            lease,
+        };
+        store.execute(Index(1), &Operation::Grant(grant));
+        for number in 0..2000 {
+            let put = Put {
+                lease,
+                ..Put::new(format!("k{number}"), "")
+            };
+            store.execute(Index(2), &Operation::Put(put, vec![]));
+        }
+        assert_eq!(store.lease_key_count(lease), 2000);
+
+        let request = LeaseRequest::time_to_live(lease);
+        let reply = serve_lease_request(&mut store, &[], Term(1), &request);
+
+        let Ok(LeaseReply::Info(Some(info))) = reply else {
+            panic!("{reply:?}");
+        };
+        assert_eq!((info.ttl_ms, info.keys.len()), (9000, 0));
+        assert!(!StoreRead::Lease(request).is_long_running(&store, || false));
     }
 
     /// The node loop serves all other reads itself, any number of them in one round.

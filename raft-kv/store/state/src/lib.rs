@@ -406,6 +406,12 @@ impl Store {
         self.leases.keys(lease).len()
     }
 
+    /// The number of a lease's keys that are not lower than `first`.
+    #[must_use]
+    pub fn lease_key_count_from(&self, lease: LeaseId, first: &[u8]) -> usize {
+        self.leases.keys(lease).iter_from(first).len()
+    }
+
     /// The limits of this store, which are part of its state.
     #[must_use]
     pub fn settings(&self) -> Settings {

@@ -50,6 +50,8 @@ pub fn check_name(name: &str) -> Result<(), String> {
     {
         return Ok(());
     }
+
+    let name = crate::shorten_quotation(name, NAME_BYTES_MAX + 1);
     Err(format!(
         "{name:?} is not a name; use 1 to 63 of a to z, A to Z, 0 to 9 and {SIGNS}, with no - at the start"
     ))

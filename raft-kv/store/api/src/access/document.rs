@@ -256,6 +256,8 @@ impl Access {
             // As in etcd, the role `root` need not be defined.
             let is_missing = |role: &&String| *role != ROOT && !self.roles.contains_key(*role);
             if let Some(role) = user.roles.iter().find(is_missing) {
+                // The next error quotes the name, so it must not be long.
+                check_name(role).map_err(RequestError::Invalid)?;
                 return invalid(format!(
                     "user {name} has the role {role}, which does not exist"
                 ));

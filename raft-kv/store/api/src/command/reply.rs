@@ -68,7 +68,7 @@ pub enum Rejection {
     ReplyTooLarge,
     /// The conditions and queries of a transaction visit too many keys.
     #[error(
-        "nothing was changed, because a transaction can compare, sort or filter at most 10,000 keys, and compare at most 1,000 large values or 10 MB; read them first, and compare their revisions in the transaction"
+        "nothing was changed, because a transaction can compare, sort or filter at most 10,000 keys, and compare at most 1,000 large values or 10 MB; read them first, and compare their revisions in the transaction; for the same reason, a lock has at most 10,000 waiters"
     )]
     TooManyKeys,
     /// Permission denied.
