@@ -90,8 +90,8 @@ impl KeyStreamComparison {
         }
     }
 
-    /// Compares `keys` at two revisions, of which either may be the later one. `client` needs a time
-    /// limit for each request.
+    /// Compares `keys` at two revisions, of which either may be the later one. `client` needs a
+    /// time limit for each request.
     pub(super) async fn of_revisions(
         client: &Client,
         keys: &KeyRange,

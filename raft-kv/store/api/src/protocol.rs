@@ -161,8 +161,8 @@ pub enum KvRequest {
     /// Read the users, roles and permissions, linearizably.
     Access,
     /// Request a progress notification for a watch of this connection. When the node has applied
-    /// `revision`, and the watch has caught up, it sends [`WatchReply::Progress`]. There is no other
-    /// response.
+    /// `revision`, and the watch has caught up, it sends [`WatchReply::Progress`]. There is no
+    /// other response.
     WatchProgress {
         /// The request id of the watch.
         request: u64,

@@ -18,7 +18,7 @@ pub(super) struct PartialKeyCounts {
 }
 
 impl HistoryFile {
-    /// The number of keys that these revisions create in a range, minus the number that they delete.
+    /// The number of keys that these revisions create in a range, minus those that they delete.
     pub(super) fn net_keys_added(&self, span: RevisionSpan, keys: &KeyRange) -> io::Result<i64> {
         let mut added = 0;
         for index in self.table()?.index_blocks_for(keys) {
