@@ -57,14 +57,17 @@ pub(crate) async fn read_whole_result(
     let mut size = ResultSize::default();
     size.add(&kvs)?;
     while let Some(page) = pages.next_page(call).await.map_err(map_error)? {
-        if sorts && query.limit != 0 && kvs.len() as u64 / 2 > query.limit {
+        let fits = size.add(&page);
+        kvs.extend(page);
+
+        let has_surplus = fits.is_err() || kvs.len() as u64 / 2 > query.limit;
+        if sorts && query.limit != 0 && has_surplus {
             kvs = leading_key_values(query, kvs);
             size = ResultSize::default();
             size.add(&kvs)?;
+        } else {
+            fits?;
         }
-
-        size.add(&page)?;
-        kvs.extend(page);
     }
 
     let (header, mut reply) = pages.build_reply(kvs);
@@ -78,7 +81,7 @@ pub(crate) async fn read_whole_result(
 /// shows that the limit has left some out.
 fn leading_key_values(query: &Query, kvs: Vec<KeyValue>) -> Vec<KeyValue> {
     let leading = Query {
-        limit: query.limit + 1,
+        limit: query.limit.saturating_add(1),
         keys_only: false,
         ..query.clone()
     };

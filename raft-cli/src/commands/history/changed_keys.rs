@@ -2,10 +2,12 @@
 //! costs what has changed, and not what is stored.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_client::api::{Event, KeyRange, KeyValue, Revision};
 use raft_kv_client::{Client, WatchError};
+use tokio::time::timeout;
 
 use super::replay::Replay;
 use crate::failure::Failure;
@@ -14,6 +16,8 @@ use crate::failure::Failure;
 const EVENT_BYTES_MAX: usize = 16 << 20;
 /// Replaying a change costs about as much as comparing this many keys.
 const KEYS_PER_CHANGE: u64 = 2;
+/// A replay waits forever for a value that all nodes have lost, although a comparison may not need it.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The changed keys, each with its key-values at the earlier and at the later revision.
 type ChangedKeys = BTreeMap<Bytes, (Option<KeyValue>, Option<KeyValue>)>;
@@ -31,11 +35,12 @@ pub(super) async fn read_changed_keys(
     if changes_max == 0 {
         return Ok(None);
     }
-    let changed = replay_changes(client, keys, earlier, later, changes_max).await;
+    let replay = replay_changes(client, keys, earlier, later, changes_max);
+    let changed = timeout(REPLAY_TIMEOUT, replay).await;
 
     // After a compaction at the next revision, the replay works, but lacks the earlier key-values.
     count_at(earlier).await?;
-    Ok(changed.unwrap_or(None))
+    Ok(changed.ok().and_then(Result::ok).flatten())
 }
 
 async fn replay_changes(

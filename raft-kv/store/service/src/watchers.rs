@@ -624,12 +624,18 @@ impl<C: Ord + Copy> Watchers<C> {
         let want_previous = watcher.watch.want_previous;
         // A background thread reads a large revision in chunks. Otherwise, each watcher would block
         // the node loop for the whole revision, and need memory for all of it.
-        let found = (watcher.next_change_index == 0
-            && watcher.can_catch_up_from_memory(history)
-            && !watcher.needs_next_revision_in_chunks(history))
-        .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
-        .and_then(Result::ok);
-        let scanned = found.as_ref().map_or(0, |found| found.work);
+        let mut found = None;
+        let mut scanned = 0;
+        if watcher.next_change_index == 0 && watcher.can_catch_up_from_memory(history) {
+            if watcher.needs_next_revision_in_chunks(history) {
+                // That check may have visited as many changes.
+                scanned = history.change_count_at(first).min(scanned_max);
+            } else {
+                let changes = history.changes(first, keys, want_previous, chunk_bytes, scanned_max);
+                found = changes.ok();
+                scanned = found.as_ref().map_or(0, |found| found.work);
+            }
+        }
 
         let Some(FoundChanges {
             changes,

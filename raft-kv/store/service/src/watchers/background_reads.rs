@@ -52,9 +52,14 @@ impl BackgroundRead {
         let mut next = watcher.position();
 
         if let Some(key) = watcher.pending_resume_key() {
-            let key = KeyRange::Key(key);
-            let visit = history.search(Some(&key), next.revision).next();
-            next.change_index = visit.map_or(0, |visit| visit.first_change_index);
+            let keys = KeyRange::Key(key.clone());
+            if let Some(visit) = history.search(Some(&keys), next.revision).next()
+                && visit.revision == next.revision
+                && let Some(offset) = (visit.changes.iter())
+                    .position(|change| change.key().is_some_and(|changed| *changed == key))
+            {
+                next.change_index = visit.first_change_index + offset;
+            }
         }
 
         'all: for visit in history.search(Some(&watcher.keys), next.revision) {
