@@ -92,6 +92,16 @@ impl<E: AppError> Member<E> {
     }
 }
 
+/// The last entry that a member has both applied and synced, as far as that is known. `seen` is the
+/// leader's view of the member. A member with a slow disk applies entries before it syncs them.
+pub(crate) fn applied_and_synced(applied: u64, seen: &MemberStatus) -> u64 {
+    match seen.silent_ms {
+        Some(_) => applied.min(seen.match_index),
+        // A leader that has never heard from a member knows nothing of its log.
+        None => applied,
+    }
+}
+
 impl<E: AppError> Overview<E> {
     /// How many of the leader's committed entries a member has not yet applied or written to disk.
     /// None without a leader, and for a member that does not respond.
@@ -99,15 +109,13 @@ impl<E: AppError> Overview<E> {
         let applied = member.status.as_ref().ok()?.applied;
         let leader = self.leader()?;
 
-        // Also use the leader's match index: a member with a slow disk applies entries before
-        // syncing.
         let seen = leader
             .members
             .iter()
             .find(|seen| Some(seen.id) == member.id);
-        let applied_and_synced = seen.map_or(applied, |seen| applied.min(seen.match_index));
+        let done = seen.map_or(applied, |seen| applied_and_synced(applied, seen));
         // The member may have responded later than the leader, and be ahead of it.
-        Some(leader.commit.saturating_sub(applied_and_synced))
+        Some(leader.commit.saturating_sub(done))
     }
 
     /// The leader. If several nodes claim to lead, the one with the highest term.
