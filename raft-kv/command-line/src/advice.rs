@@ -223,7 +223,7 @@ fn promote_advice(node: u64, promotable: bool) -> String {
 
 /// Formats the `raft-kv serve` command that starts a node.
 fn serve_command(node: u64, address: &str, options: &str, tls: bool) -> String {
-    let tls = if tls { " --tls-dir DIR" } else { "" };
+    let tls = if tls { " --tls-dir TLS_DIR" } else { "" };
     let address = shell_quote(address);
     format!("`raft-kv serve --id {node} --listen {address} --data-dir DIR{options}{tls}`")
 }
@@ -261,7 +261,7 @@ mod tests {
 
         let serve = "raft-kv serve --id 3 --listen n3:1 --data-dir DIR";
         assert_advice_ends_with_command(&down(false), serve);
-        assert_advice_ends_with_command(&down(true), &format!("{serve} --tls-dir DIR"));
+        assert_advice_ends_with_command(&down(true), &format!("{serve} --tls-dir TLS_DIR"));
         assert_advice_ends_with_command(&initial, &format!("{serve} --cluster 1=n1:1,3=n3:1"));
 
         let ask = "`raft-cli --endpoints n3:1 status`";
