@@ -49,6 +49,7 @@ impl<O: LogOperation> Command<O> {
             (Some(operation), _) => operation.name(),
             (None, 0) if self.sequence > 0 => "hash_state",
             (None, 0) => "register_session",
+            (None, IMPOSSIBLE_SESSION) => "test_write",
             (None, _) => "end_session",
         }
     }
