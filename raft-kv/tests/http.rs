@@ -1,9 +1,8 @@
 //! HTTP on the node's port: the JSON status, health checks, and the validation of requests.
 
-use std::error::Error;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raft_kv::ServerConfig;
 use raft_kv::client::{Client, raw};
@@ -14,9 +13,6 @@ use xtask_testing::http::Http;
 
 use crate::binary_harness::WAIT_TIMEOUT;
 use crate::node_harness::{Nodes, wait_for_some};
-
-/// How long a node waits for the head of a request, and for its own loop. It is not a setting.
-const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A parsed response. The head is in lower case.
 pub(crate) struct HttpResponse {
@@ -40,50 +36,33 @@ fn send_bytes(address: &str, request: &[u8]) -> String {
 /// lines.
 pub(crate) fn send_raw_request(address: &str, line: &str, headers: &str) -> HttpResponse {
     let request = format!("{line} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
-    retry_after_stall(|| {
-        let response = send_bytes(address, request.as_bytes());
-        let (head, body) = response.split_once("\r\n\r\n").ok_or("no response")?;
-        Ok(HttpResponse {
-            status: head.split(' ').nth(1).unwrap().parse()?,
-            head: head.to_lowercase(),
-            body: body.to_owned(),
-        })
-    })
+    let response = send_bytes(address, request.as_bytes());
+    let (head, body) = response.split_once("\r\n\r\n").expect("a response");
+
+    HttpResponse {
+        status: head.split(' ').nth(1).unwrap().parse().unwrap(),
+        head: head.to_lowercase(),
+        body: body.to_owned(),
+    }
 }
 
 /// Sends a request without a body.
 fn send_request(node: &Http, method: &str, path: &str) -> HttpResponse {
-    retry_after_stall(|| {
-        let response = node.send(method, path, &[])?;
-        let mut head = String::new();
-        for (name, value) in &response.headers {
-            head += &format!("{name}: {}\r\n", value.to_str()?.to_lowercase());
-        }
+    let response = node.send(method, path, &[]).unwrap();
+    let mut head = String::new();
+    for (name, value) in &response.headers {
+        head += &format!("{name}: {}\r\n", value.to_str().unwrap().to_lowercase());
+    }
 
-        Ok(HttpResponse {
-            status: response.status,
-            head,
-            body: response.text(),
-        })
-    })
+    HttpResponse {
+        status: response.status,
+        head,
+        body: response.text(),
+    }
 }
 
 pub(crate) fn get(address: &str, path: &str) -> HttpResponse {
     send_request(&Http::plain(address), "GET", path)
-}
-
-/// Repeats a request once if the machine has stalled during it. The node is right to give up then.
-fn retry_after_stall(send: impl Fn() -> Result<HttpResponse, Box<dyn Error>>) -> HttpResponse {
-    let started = Instant::now();
-    let response = send();
-
-    let is_served = response
-        .as_ref()
-        .is_ok_and(|response| response.status != 503);
-    if !is_served && started.elapsed() >= NODE_TIMEOUT {
-        return send().unwrap();
-    }
-    response.unwrap()
 }
 
 /// A cluster of one node, which has a leader.
@@ -116,6 +95,7 @@ async fn the_json_status_has_all_fields_of_the_cli_status() {
     assert_eq!(row.remove("election_in_ms"), Some(Value::Null));
     // The membership is entry 1 of term 1; then the leader's first entry.
     assert_eq!(row.remove("recent"), Some(json!([[1, 1], [2, term]])));
+    assert_eq!(row.remove("voters"), Some(json!([1])));
     // These fields may have changed since the first status.
     for changing in ["syncs", "disk_bytes"] {
         assert!(row.remove(changing).is_some_and(|value| value.is_u64()));

@@ -121,12 +121,17 @@ async fn the_pages_of_a_large_folder_list_each_entry_once() {
     let listed: Vec<String> = pages.iter().map(|page| tree_text(page)).collect();
     assert_eq!(listed.len(), 3);
     assert_eq!(
-        listed.join(" ").replace(" More Back to the first", ""),
+        listed.join(" ").replace(" More Previous", ""),
         expected.join(" ")
     );
 
+    let last_page = link(&pages[1], "More").unwrap();
+    let backwards = store.pages(&last_page, "Previous");
+    let backwards = backwards.iter().rev().map(|page| tree_text(page));
+    assert_eq!(backwards.collect::<Vec<_>>(), listed);
+
     let last = tree_text(&store.page("/keys?key=59/1"));
-    assert_eq!(last, "Back to the first 59/ 2 0 1");
+    assert_eq!(last, "Previous 59/ 2 0 1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,6 +147,60 @@ async fn the_pages_of_a_search_list_each_match_once() {
     assert_eq!(found, [100, 50]);
     assert!(rows_text(&pages[1]).starts_with("200/Red fox"));
     assert!(!pages[0].contains("data-follow"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_search_finds_the_text_as_it_was_typed_or_as_it_is_shown() {
+    let japanese = "語".repeat(100);
+    let keys = [br"C:\x64", &b"C:d"[..], b"raw\xff", japanese.as_bytes()];
+    let store = Store::with_keys(keys.map(<[u8]>::to_vec)).await;
+
+    let page = store.page("/keys?search=C:%5Cx64");
+    assert!(page.contains(r"1 key with “<bdi>C:\x64</bdi>”"), "{page}");
+    assert_eq!(rows_text(&page), r"C:\x5cx64 2");
+    assert_eq!(rows_text(&store.page("/keys?search=%5CxFF")), r"raw\xff 2");
+
+    let page = store.page(&format!("/keys?search={}", "%E8%AA%9E".repeat(100)));
+    assert!(page.contains("1 key with"), "{page}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_row_of_a_history_opens_its_own_revision() {
+    let store = Store::with_keys(["a<b"]).await;
+    for key in ["other", "other", "a<b", "other"] {
+        store.client.put(key, "new").await.unwrap();
+    }
+
+    let history = store.page("/keys?key=a%3Cb");
+    assert!(history.contains("<title>a&lt;b – Keys, node 1</title>"));
+    for revision in ["2", "5"] {
+        let page = store.page(&link(&history, revision).unwrap());
+        assert!(page.contains(&format!("the value at revision {revision}.")));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pages_of_a_queue_list_all_its_clients_in_arrival_order() {
+    let store = Store::with_keys(["other"]).await;
+    let client = &store.client;
+    let lease = client.grant(Duration::from_secs(600)).await.unwrap();
+    let mut expected = Vec::new();
+    for position in 0..103 {
+        // The order of the keys is not that of their arrival.
+        let key = lock_queue::numbered_key(b"job", 1, lease.id(), 999 - position);
+        client.put(key, "").lease(&lease).await.unwrap();
+
+        let state = match position {
+            0 => "● holds it".to_owned(),
+            _ => format!("waits, no. {position}"),
+        };
+        expected.push(format!("{state} {:x} empty {}", lease.id(), position + 3));
+    }
+
+    let queue = link(&store.page("/locks"), "and 97 more").unwrap();
+    let pages = store.pages(&queue, "More");
+    let listed: Vec<String> = pages.iter().map(|page| rows_text(page)).collect();
+    assert_eq!(listed.join(" ").replace("job ", ""), expected.join(" "));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -292,6 +351,7 @@ async fn hostile_keys_and_values_are_escaped_and_truncated() {
         format!("/keys?folder={encoded}/"),
         format!("/keys?search=%22%3E%3Cscript%3E&from={encoded}"),
         format!("/locks?from={encoded}"),
+        format!("/locks?lock={encoded}lock"),
         longest.unwrap(),
     ] {
         let page = store.page(&path);

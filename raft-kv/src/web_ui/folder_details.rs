@@ -48,7 +48,9 @@ pub(super) async fn render_folder(
         count_text += &format!("; the table has {}", kvs.len());
     }
 
-    let rows: String = kvs.iter().map(|kv| render_key_row(folder, kv)).collect();
+    let names: Vec<&[u8]> = kvs.iter().map(|kv| name_in(folder, &kv.key)).collect();
+    let rows = kvs.iter().zip(render::distinct_names(&names));
+    let rows: String = rows.map(|(kv, name)| render_key_row(kv, &name)).collect();
     let table = render::table("values", &["Key", "Value", "Revision"], &rows);
     Ok(format!(
         r#"{heading}<p class="facts">{count_text}</p>{table}"#
@@ -75,10 +77,14 @@ async fn read_first_values(
     Ok(kvs)
 }
 
-fn render_key_row(folder: &[u8], kv: &KeyValue) -> String {
-    let name = kv.key.strip_prefix(folder).filter(|name| !name.is_empty());
-    let key =
-        View::of_current_value(&kv.key).link(&render::truncated_line(name.unwrap_or(&kv.key)));
+/// A key without its folder, or the whole key if it is the folder's own prefix.
+fn name_in<'a>(folder: &[u8], key: &'a [u8]) -> &'a [u8] {
+    let name = key.strip_prefix(folder).filter(|name| !name.is_empty());
+    name.unwrap_or(key)
+}
+
+fn render_key_row(kv: &KeyValue, name: &str) -> String {
+    let key = View::of_current_value(&kv.key).link(name);
     let value = render::value_preview(&kv.value);
     let revision = kv.mod_revision;
     format!("<tr><td>{key}</td><td>{value}</td><td>{revision}</td></tr>\n")

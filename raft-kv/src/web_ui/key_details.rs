@@ -8,7 +8,7 @@ use raft_kv_api::{KeyValue, Revision};
 
 use super::store_reader::Reader;
 use super::view_url::{KeyAtRevision, View};
-use super::{Error, key_tree, render};
+use super::{Error, change_preview, key_tree, render};
 
 /// The maximum number of versions on one page of a key's history.
 const HISTORY_ROWS_MAX: usize = 10;
@@ -22,8 +22,8 @@ pub(super) async fn render_key(
     let heading = key_tree::render_path_heading(key);
     let current_value_link = View::of_current_value(key).link("Show the current value");
 
-    let kv = match reader.get(key, selection.revision).await {
-        Ok(Some(kv)) => kv,
+    let (kv, read_at) = match read_version(reader, selection).await {
+        Ok(Some(found)) => found,
         Ok(None) => {
             let history = render_history(reader, selection, None).await?;
             return Ok(heading + &render_missing_key(selection) + &history);
@@ -46,11 +46,27 @@ pub(super) async fn render_key(
         }
     };
     let metadata = render_metadata(&kv);
-    let value = render::value_block(key, &kv.value);
+    let value = render::value_block(key, &kv.value, read_at);
     let history = render_history(reader, selection, Some(kv.mod_revision)).await?;
     Ok(format!(
         "{heading}{metadata}{old_revision_notice}{value}{history}"
     ))
+}
+
+/// Reads the selected version, and returns it with a revision at which the store has it.
+async fn read_version(
+    reader: &Reader,
+    selection: &KeyAtRevision,
+) -> Result<Option<(KeyValue, Revision)>, Error> {
+    let KeyAtRevision { key, revision, .. } = selection;
+    match reader.get(key, *revision).await {
+        // A version outlives the compaction of its revision, until the key changes again.
+        Err(Error::Compacted { oldest }) => match reader.get(key, oldest).await? {
+            Some(kv) if kv.mod_revision <= *revision => Ok(Some((kv, oldest))),
+            _ => Err(Error::Compacted { oldest }),
+        },
+        found => Ok(found?.map(|kv| (kv, *revision))),
+    }
 }
 
 fn render_missing_key(selection: &KeyAtRevision) -> String {
@@ -84,8 +100,7 @@ async fn render_history(
     shown_revision: Option<Revision>,
 ) -> Result<String, Error> {
     let mut rows = String::new();
-    // Each version with the revision at which it was read.
-    let mut versions: Vec<(KeyValue, Revision)> = Vec::new();
+    let mut versions: Vec<KeyValue> = Vec::new();
     let mut older_revision = Some(selection.history_start);
     let mut end_notice = String::new();
 
@@ -100,7 +115,7 @@ async fn render_history(
                     let command = render::cli_command_for_key("history", &selection.key);
                     end_notice = format!("To see whether it existed before: {command}");
                 }
-                versions.push((kv, revision));
+                versions.push(kv);
             }
             Ok(None) => {
                 if revision == 0
@@ -122,14 +137,32 @@ async fn render_history(
         }
     }
 
-    for (position, (kv, read_at)) in versions.iter().enumerate() {
-        let value = match versions.get(position + 1) {
-            Some((previous, _)) => render::preview_from_first_change(&kv.value, &previous.value),
+    // The last row is compared with the first version of the next page, if that can be read.
+    let beyond_page = match older_revision {
+        Some(revision) => reader.get(&selection.key, revision).await.ok().flatten(),
+        None => None,
+    };
+    for (position, kv) in versions.iter().enumerate() {
+        let value = match versions.get(position + 1).or(beyond_page.as_ref()) {
+            Some(previous) => change_preview::render_change(&kv.value, &previous.value),
             None => render::value_preview(&kv.value),
         };
-        rows += &render_history_row(selection, kv, &value, *read_at, shown_revision);
+        rows += &render_history_row(selection, kv, &value, shown_revision);
     }
 
+    let mut table = String::new();
+    if !rows.is_empty() {
+        table += "<h3>History</h3>";
+        table += &render::table("history", &["Revision", "Version", "Value", "Size"], &rows);
+    }
+    let links = render_history_links(selection, older_revision);
+    Ok(format!(
+        r#"{table}<p class="pager">{links}{end_notice}</p>"#
+    ))
+}
+
+/// Renders the links to other pages of a history. The next page starts at `older_revision`.
+fn render_history_links(selection: &KeyAtRevision, older_revision: Option<Revision>) -> String {
     let starting_at = |history_start| {
         View::Key(KeyAtRevision {
             history_start,
@@ -143,30 +176,18 @@ async fn render_history(
     if let Some(older_revision) = older_revision {
         links.push(starting_at(older_revision).link("Older versions"));
     }
-
-    let mut table = String::new();
-    if !rows.is_empty() {
-        table += "<h3>History</h3>";
-        table += &render::table("history", &["Revision", "Version", "Value", "Size"], &rows);
-    }
-    Ok(format!(
-        r#"{table}<p class="pager">{}{end_notice}</p>"#,
-        links.concat()
-    ))
+    links.concat()
 }
 
 fn render_history_row(
     selection: &KeyAtRevision,
     kv: &KeyValue,
     value: &str,
-    read_at: Revision,
     shown_revision: Option<Revision>,
 ) -> String {
     let revision = kv.mod_revision;
-    // Link to the revision that was read, because the revision that wrote the value may be
-    // compacted.
     let target = View::Key(KeyAtRevision {
-        revision: read_at,
+        revision,
         ..selection.clone()
     });
     let link = target.link(&revision.to_string());

@@ -27,8 +27,8 @@ struct Row {
 /// One page of a folder's keys and subfolders.
 struct FolderPage {
     rows: Vec<Row>,
-    /// Whether this is the first page of the folder.
-    is_first_page: bool,
+    /// The view of the previous page. None on the first page.
+    previous_page: Option<View>,
     /// The path of the first row of the next page. None on the last page.
     next_page_start: Option<Bytes>,
 }
@@ -74,7 +74,10 @@ pub(super) async fn render_tree(
     wanted: &Bytes,
     view: &View,
 ) -> Result<String, Error> {
-    let page = list_page_containing(reader, folder, wanted).await?;
+    let page = match view {
+        View::FolderFrom(_) => list_folder_page(reader, folder, wanted).await?,
+        _ => list_page_containing(reader, folder, wanted).await?,
+    };
     let mut html = render_level(reader, folder, &page, None, view).await?;
 
     // Go up through the ancestors, and nest each folder's list in a row of its parent's list.
@@ -123,7 +126,7 @@ async fn list_folder_page(
 ) -> Result<FolderPage, Error> {
     let mut page = FolderPage {
         rows: Vec::new(),
-        is_first_page: from == folder,
+        previous_page: find_previous_page(reader, folder, from).await?,
         next_page_start: None,
     };
 
@@ -154,6 +157,40 @@ async fn list_folder_page(
     Ok(page)
 }
 
+/// The view of the page that ends before the row `from`. None if no row is before it.
+async fn find_previous_page(
+    reader: &Reader,
+    folder: &Bytes,
+    from: &Bytes,
+) -> Result<Option<View>, Error> {
+    // The rows before `from`, the nearest first.
+    let mut rows: Vec<Row> = Vec::new();
+
+    let mut remaining = Span::of_prefix(folder).part_before_key(from);
+    while let Some(span) = remaining {
+        let chunk = reader
+            .read_last_keys(&span, ROWS_PER_PAGE_MAX as u64 + 1)
+            .await?;
+        rows.extend(
+            chunk
+                .kvs
+                .iter()
+                .map(|kv| row_containing_key(folder, &kv.key)),
+        );
+        rows.dedup();
+        if let Some([first, _, ..]) = rows.get(ROWS_PER_PAGE_MAX - 1..) {
+            return Ok(Some(View::FolderFrom(first.path.clone())));
+        }
+
+        // Skip the other keys of the last subfolder.
+        remaining = chunk.remaining;
+        if let Some(last) = rows.last() {
+            remaining = remaining.and_then(|remaining| remaining.part_before_key(&last.path));
+        }
+    }
+    Ok(rows.first().map(|_| View::Folder(folder.clone())))
+}
+
 /// The row under which `key` appears in `folder`: the key itself, or the subfolder that contains
 /// it.
 fn row_containing_key(folder: &[u8], key: &[u8]) -> Row {
@@ -176,18 +213,24 @@ async fn render_level(
     view: &View,
 ) -> Result<String, Error> {
     let mut items = Vec::new();
-    if !page.is_first_page {
-        let start = View::Folder(folder.clone()).href();
+    if let Some(previous) = &page.previous_page {
+        let previous = previous.href();
         items.push(format!(
-            r#"<a class="more" href="{start}">Back to the first</a>"#
+            r#"<a class="more" rel="prev" href="{previous}">Previous</a>"#
         ));
     }
 
-    for Row { path, is_folder } in &page.rows {
+    let names = page
+        .rows
+        .iter()
+        .map(|row| row.path.split_at(folder.len()).1);
+    let names = render::distinct_names(&Vec::from_iter(names));
+    for (Row { path, is_folder }, name) in page.rows.iter().zip(names) {
         // A key may end with a slash. Then it has no name within its folder.
-        let name = match path.slice(folder.len()..) {
-            name if name.is_empty() => "<i>no name</i>".into(),
-            name => render::truncated_line(&name),
+        let name = if path == folder {
+            "<i>no name</i>".into()
+        } else {
+            name
         };
         if !is_folder {
             items.push(render_tree_link(

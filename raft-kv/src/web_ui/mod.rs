@@ -9,6 +9,7 @@
 //! [`view_url`] parses and formats URLs, [`store_reader`] reads keys, and [`concurrency_limit`]
 //! limits the load. The other modules each render one part of a page.
 
+mod change_preview;
 mod concurrency_limit;
 mod folder_details;
 mod key_details;
@@ -31,7 +32,7 @@ use tokio::time::{Instant, timeout_at};
 
 use concurrency_limit::RenderLimiter;
 use store_reader::{Reader, ReaderFactory};
-use view_url::{SEARCH_BYTES_MAX, View};
+use view_url::{SEARCH_LENGTH_MAX, View};
 
 const KEYS_TAB: Tab = Tab {
     path: "/keys",
@@ -88,6 +89,7 @@ impl Error {
     fn to_tab_content(&self, search_text: &str) -> TabContent {
         TabContent {
             status: self.http_status(),
+            subject: String::new(),
             html: render_layout(search_text, "", &self.to_html(), ""),
         }
     }
@@ -128,6 +130,7 @@ impl Tabs for DataTabs {
             match rendered.unwrap_or_else(timed_out) {
                 Ok(html) => TabContent {
                     status: StatusCode::OK,
+                    subject: view.subject(),
                     html,
                 },
                 Err(error) => error.to_tab_content(view.search_text()),
@@ -177,6 +180,7 @@ async fn render_body(reader: &Reader, view: &View) -> Result<String, Error> {
     let (tree, details) = match view {
         View::Search { text, from } => return search::render_results(reader, text, from).await,
         View::Locks { from } => return locks::render_locks(reader, from).await,
+        View::Queue { name, skip } => return locks::render_queue(reader, name, *skip).await,
         View::Folder(folder) => (
             key_tree::render_tree(reader, folder, folder, view).await?,
             folder_details::render_folder(reader, folder, folder).await?,
@@ -208,7 +212,7 @@ fn render_layout(search_text: &str, usage: &str, body: &str, source: &str) -> St
     let action = KEYS_TAB.path;
     let search_text = escape_html(search_text);
     format!(
-        r#"<div class="bar"><form action="{action}" role="search"><input type="search" name="search" value="{search_text}" maxlength="{SEARCH_BYTES_MAX}" placeholder="Search keys" aria-label="Search keys" required></form><p class="usage">{usage}</p></div>
+        r#"<div class="bar"><form action="{action}" role="search"><input type="search" name="search" value="{search_text}" maxlength="{SEARCH_LENGTH_MAX}" placeholder="Search keys" aria-label="Search keys" required></form><p class="usage">{usage}</p></div>
 <div class="content">{body}</div>
 <p class="source">{source}</p>"#
     )

@@ -1,26 +1,30 @@
 //! Renders keys and values as HTML. Any bytes become escaped text of a bounded size.
 //!
-//! Unprintable bytes appear as `\xNN`, as in `raft-cli`. So do characters that are invisible or
-//! reorder the text around them, because they could make one key look like another.
+//! Unprintable bytes appear as `\xNN`, as in `raft-cli`. So do the characters that reorder the text
+//! around them. In a key, all invisible characters do, because they could make it look like another
+//! key. A value keeps them, because many scripts and emoji need them.
 
 use std::fmt::Write;
 
-use raft_kv_api::{bytes_text, escape};
+use raft_kv_api::{Revision, bytes_text, escape};
 use raft_node_http::html::{copyable_command, escape_html};
 
 /// The most bytes of a key or a value in a row of a list.
 const PREVIEW_BYTES_MAX: usize = 160;
+/// How many bytes of a shortened key are shown on each side of its difference from another key.
+const DIFFERENCE_CONTEXT_BYTES: usize = 24;
 /// The most bytes of a value that are shown as text.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 /// The most bytes of a value that are shown as hexadecimal numbers.
 const HEX_DUMP_BYTES_MAX: usize = 4 << 10;
 const HEX_DUMP_BYTES_PER_ROW: usize = 16;
 
-/// Renders bytes as one line of HTML. Unprintable and invisible characters become `\xNN`.
-pub(super) fn escaped_line(bytes: &[u8]) -> String {
+/// Formats bytes as one line of text, in which the characters that `is_hidden` selects are escaped
+/// too.
+fn escape_also(bytes: &[u8], is_hidden: fn(char) -> bool) -> String {
     let mut visible = String::new();
     for c in escape(bytes).chars() {
-        if is_invisible(c) {
+        if is_hidden(c) {
             for byte in c.encode_utf8(&mut [0; 4]).bytes() {
                 // Writing to a string cannot fail.
                 let _ = write!(visible, "\\x{byte:02x}");
@@ -29,25 +33,103 @@ pub(super) fn escaped_line(bytes: &[u8]) -> String {
             visible.push(c);
         }
     }
-    escape_html(&visible)
+    visible
 }
 
-/// Like [`escaped_line`], but also escapes trailing spaces, which would be invisible in a key.
+/// Renders bytes as one line of HTML. Unprintable and invisible characters become `\xNN`.
+pub(super) fn escaped_line(bytes: &[u8]) -> String {
+    escape_html(&escape_also(bytes, is_invisible))
+}
+
+/// Renders a part of a value as one line of HTML.
+pub(super) fn escaped_text(text: &str) -> String {
+    escape_html(&escape_also(text.as_bytes(), is_reordering))
+}
+
+/// A key as the pages show it, but not as HTML. Trailing spaces are escaped too.
+pub(super) fn key_text(key: &[u8]) -> String {
+    let text = escape_also(key, is_invisible);
+    let visible = text.trim_end_matches(' ');
+    visible.to_owned() + &r"\x20".repeat(text.len() - visible.len())
+}
+
+/// Like [`key_text`], as HTML.
 pub(super) fn escaped_key_name(bytes: &[u8]) -> String {
-    let html = escaped_line(bytes);
-    let visible = html.trim_end_matches(' ');
-    visible.to_owned() + &r"\x20".repeat(html.len() - visible.len())
+    escape_html(&key_text(bytes))
 }
 
-/// Renders a key or a value on one line, truncated to [`PREVIEW_BYTES_MAX`]. Right-to-left letters
-/// in it cannot reorder the surrounding text.
+/// A key for the title of a window, which has space only for its end.
+pub(super) fn title_text(key: &[u8]) -> String {
+    let start = char_start(key, key.len().saturating_sub(2 * DIFFERENCE_CONTEXT_BYTES));
+    let (hidden, end) = key.split_at(start);
+    let ellipsis = if hidden.is_empty() { "" } else { "…" };
+    ellipsis.to_owned() + &key_text(end)
+}
+
+/// Renders a key on one line, truncated to [`PREVIEW_BYTES_MAX`]. Right-to-left letters in it cannot
+/// reorder the surrounding text.
 pub(super) fn truncated_line(bytes: &[u8]) -> String {
-    let start = truncate_at_char_boundary(bytes, PREVIEW_BYTES_MAX);
-    if start.len() < bytes.len() {
-        format!("<bdi>{}…</bdi>", escaped_line(start))
-    } else {
-        format!("<bdi>{}</bdi>", escaped_key_name(bytes))
+    shortened_name(bytes, &[])
+}
+
+/// Renders the sorted names of a list, like [`truncated_line`]. A long name also keeps the parts in
+/// which it differs from its neighbours, so no two rows look the same.
+pub(super) fn distinct_names(names: &[&[u8]]) -> Vec<String> {
+    let render = |(position, name): (usize, &&[u8])| {
+        let previous = position.checked_sub(1).and_then(|before| names.get(before));
+        let neighbours = previous.into_iter().chain(names.get(position + 1));
+        let common_bytes =
+            |other: &&[u8]| name.iter().zip(*other).take_while(|(a, b)| a == b).count();
+        shortened_name(name, &Vec::from_iter(neighbours.map(common_bytes)))
+    };
+    names.iter().enumerate().map(render).collect()
+}
+
+/// Renders a name. Of a long one, only the start and the bytes around `differences` are shown.
+fn shortened_name(name: &[u8], differences: &[usize]) -> String {
+    if name.len() <= PREVIEW_BYTES_MAX {
+        return format!("<bdi>{}</bdi>", escaped_key_name(name));
     }
+
+    let around =
+        |&at: &usize| at.saturating_sub(DIFFERENCE_CONTEXT_BYTES)..at + DIFFERENCE_CONTEXT_BYTES;
+    let mut parts: Vec<_> = differences.iter().map(around).collect();
+    let differs_late = parts.iter().any(|part| part.end > PREVIEW_BYTES_MAX);
+    let start_bytes = if differs_late {
+        DIFFERENCE_CONTEXT_BYTES
+    } else {
+        PREVIEW_BYTES_MAX
+    };
+    parts.push(0..start_bytes);
+    parts.sort_by_key(|part| part.start);
+
+    let mut html = String::new();
+    let mut shown_up_to = 0;
+    for part in parts {
+        let start = char_start(name, part.start).max(shown_up_to);
+        let end = char_start(name, part.end).max(start);
+        if start > shown_up_to {
+            html.push('…');
+        }
+        let bytes = name.get(start..end).unwrap_or_default();
+        html += &if end == name.len() {
+            escaped_key_name(bytes)
+        } else {
+            escaped_line(bytes)
+        };
+        shown_up_to = end;
+    }
+
+    let ellipsis = if shown_up_to < name.len() { "…" } else { "" };
+    format!("<bdi>{html}{ellipsis}</bdi>")
+}
+
+/// The start of the UTF-8 character at `position`, or the end of the bytes if that is earlier.
+fn char_start(bytes: &[u8], position: usize) -> usize {
+    let position = position.min(bytes.len());
+    let is_start = |at: &usize| bytes.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
+    let mut candidates = position.saturating_sub(3)..=position;
+    candidates.rfind(is_start).unwrap_or(position)
 }
 
 /// The start of a value, for a row of a table.
@@ -60,43 +142,18 @@ pub(super) fn value_preview(value: &[u8]) -> String {
     match as_text(truncate_at_char_boundary(value, 4 * PREVIEW_BYTES_MAX)) {
         Some(start) => {
             let words: Vec<&str> = start.split_ascii_whitespace().collect();
-            truncated_line(words.join(" ").as_bytes())
+            let line = words.join(" ");
+            let (shown, rest) = line.split_at(line.floor_char_boundary(PREVIEW_BYTES_MAX));
+            let ellipsis = if rest.is_empty() { "" } else { "…" };
+            format!("<bdi>{}{ellipsis}</bdi>", escaped_text(shown))
         }
         None => format!("<i>binary, {}</i>", size_text(value)),
     }
 }
 
-/// Like [`value_preview`], but starts a text near its first difference from the previous value.
-pub(super) fn preview_from_first_change(value: &[u8], previous: &[u8]) -> String {
-    let Some(text) = as_text(value).filter(|_| value != previous) else {
-        return value_preview(value);
-    };
-
-    let common_prefix_bytes = value
-        .iter()
-        .zip(previous)
-        .take_while(|(ours, theirs)| ours == theirs)
-        .count();
-    let (before, _) = text.split_at(text.floor_char_boundary(common_prefix_bytes));
-    let line_start = before.rfind('\n').map_or(0, |end| end + 1);
-    let context_start =
-        text.floor_char_boundary(common_prefix_bytes.saturating_sub(PREVIEW_BYTES_MAX / 2));
-    let (skipped, shown) = text.split_at(line_start.max(context_start));
-
-    let line = skipped.matches('\n').count() + 1;
-    match (skipped, shown) {
-        ("", _) => value_preview(value),
-        (_, "") => format!("<i>ends before line {line}</i>"),
-        _ => format!(
-            "<i>differs from line {line} on:</i> {}",
-            value_preview(shown.as_bytes())
-        ),
-    }
-}
-
 /// Renders a value as text or as a hex dump. A truncated value gets a hint on how to read all of
-/// it.
-pub(super) fn value_block(key: &[u8], value: &[u8]) -> String {
+/// it. `revision` is the one at which the value was read; 0 for the newest.
+pub(super) fn value_block(key: &[u8], value: &[u8], revision: Revision) -> String {
     if value.is_empty() {
         return r#"<pre class="value"><i>empty</i></pre>"#.into();
     }
@@ -113,11 +170,15 @@ pub(super) fn value_block(key: &[u8], value: &[u8]) -> String {
     // Browsers drop a line break right after `<pre>`. Add one, so that the value keeps its own.
     let mut html = format!("<pre class=\"{class}\" tabindex=\"0\">\n{html}</pre>");
     if shown.len() < value.len() {
+        let command = match revision {
+            0 => "get".to_owned(),
+            revision => format!("get --rev {revision}"),
+        };
         html += &format!(
-            r#"<p class="hint">This is the first {} of {}. For the whole current value: {}</p>"#,
+            r#"<p class="hint">This is the first {} of {}. For the whole value: {}</p>"#,
             size_text(shown),
             size_text(value),
-            cli_command_for_key("get", key)
+            cli_command_for_key(&command, key)
         );
     }
     html
@@ -157,21 +218,21 @@ fn truncate_at_char_boundary(bytes: &[u8], max: usize) -> &[u8] {
 }
 
 /// The bytes as UTF-8 text, or None if they are binary.
-fn as_text(bytes: &[u8]) -> Option<&str> {
+pub(super) fn as_text(bytes: &[u8]) -> Option<&str> {
     let is_binary = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
     str::from_utf8(bytes)
         .ok()
         .filter(|text| !text.contains(is_binary))
 }
 
-/// Escapes text like [`escaped_line`], but keeps its line breaks and tabs.
+/// Escapes text like [`escaped_text`], but keeps its line breaks and tabs.
 fn escaped_lines(text: &str) -> String {
     const UNESCAPED_WHITESPACE: [char; 2] = ['\n', '\t'];
 
     let mut html = String::new();
     for part in text.split_inclusive(UNESCAPED_WHITESPACE) {
         let (words, end) = part.split_at(part.trim_end_matches(UNESCAPED_WHITESPACE).len());
-        html += &escaped_line(words.as_bytes());
+        html += &escaped_text(words);
         html += end;
     }
     html
@@ -195,6 +256,11 @@ fn hex_dump(bytes: &[u8]) -> String {
         .enumerate()
         .map(row)
         .collect()
+}
+
+/// Whether a character begins or ends a run of text with another direction.
+fn is_reordering(c: char) -> bool {
+    matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Whether a character is an unusual space, or one that Unicode calls "default ignorable". Those
@@ -241,19 +307,29 @@ mod tests {
     }
 
     #[test]
-    fn history_preview_starts_at_the_first_changed_line() {
-        let html = preview_from_first_change(b"a\nb\n  port 90\nd\n", b"a\nb\n  port 80\nd\n");
-        assert_eq!(html, "<i>differs from line 3 on:</i> <bdi>port 90 d</bdi>");
-        assert_eq!(
-            preview_from_first_change(b"a\n", b"a\nb\n"),
-            "<i>ends before line 2</i>"
-        );
-        let long = |end: &str| "x".repeat(500) + end;
-        assert!(
-            preview_from_first_change(long("1").as_bytes(), long("2").as_bytes())
-                .ends_with("x1</bdi>")
-        );
-        assert_eq!(preview_from_first_change(b"new", b"old"), "<bdi>new</bdi>");
+    fn values_keep_the_invisible_characters_that_their_script_needs() {
+        for text in [
+            "می\u{200c}خواهم",
+            "山田\u{3000}太郎",
+            "1\u{202f}234\u{a0}€",
+            "❤\u{fe0f}",
+        ] {
+            assert_eq!(value_preview(text.as_bytes()), format!("<bdi>{text}</bdi>"));
+            assert!(value_block(b"k", text.as_bytes(), 0).contains(text));
+        }
+        assert_eq!(escaped_text("a\u{202e}b"), r"a\xe2\x80\xaeb");
+    }
+
+    #[test]
+    fn long_names_keep_the_parts_in_which_they_differ() {
+        let padding = "é".repeat(200);
+        let name = |middle, end| format!("{padding}{middle}{padding}{end}");
+        let names = [name("a", "1"), name("a", "2"), name("b", "2")];
+
+        let shown = distinct_names(&names.each_ref().map(String::as_bytes));
+        let shown: Vec<String> = shown.iter().map(|name| name.replace('é', "")).collect();
+        let expected = ["<bdi>…1</bdi>", "<bdi>…a…2</bdi>", "<bdi>…b…</bdi>"];
+        assert_eq!(shown, expected);
     }
 
     #[test]
@@ -265,7 +341,8 @@ mod tests {
             format!("<bdi>{start}…</bdi>")
         );
 
-        let html = value_block(b"k", long.as_bytes());
+        let html = value_block(b"k", long.as_bytes(), 7);
+        assert!(html.contains("raft-cli get --rev 7 k<"));
         assert_eq!(html.matches('€').count(), TEXT_BYTES_MAX / 3);
         assert!(html.contains("the first 64.0 KiB of 192.0 KiB"));
     }

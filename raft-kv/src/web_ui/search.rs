@@ -3,9 +3,8 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use raft_kv_api::{KeyValue, escape};
+use raft_kv_api::KeyValue;
 use raft_node_http::html::count_with_noun;
-use raft_node_protocol::unescape;
 
 use super::store_reader::Reader;
 use super::view_url::View;
@@ -15,32 +14,44 @@ use super::{Error, render};
 const RESULTS_MAX: usize = 100;
 
 /// Renders the keys that contain `text`, starting at the key `from`. ASCII letters match
-/// case-insensitively, and the escape `\xNN` matches an unprintable byte.
+/// case-insensitively. A key also matches if the pages show it with that text, such as `\xff`.
 pub(super) async fn render_results(
     reader: &Reader,
     text: &str,
     from: &Bytes,
 ) -> Result<String, Error> {
-    let bytes = unescape(text.as_bytes());
-    let needle = escape(&bytes).to_ascii_lowercase();
+    let needle = text.to_ascii_lowercase();
+    let has_escapes = needle.contains("\\x");
+    let has_needle = |text: &str| text.to_ascii_lowercase().contains(&needle);
 
-    let mut rows = Vec::new();
+    let mut found = Vec::new();
     let visit = |kv: &KeyValue| {
-        if escape(&kv.key).to_ascii_lowercase().contains(&needle) {
-            if rows.len() == RESULTS_MAX {
+        if has_needle(&String::from_utf8_lossy(&kv.key))
+            || (has_escapes && has_needle(&render::key_text(&kv.key)))
+        {
+            if found.len() == RESULTS_MAX {
                 return ControlFlow::Break(());
             }
-            rows.push(render_result_row(kv));
+            // Copy the key, because a slice would keep the whole reply in memory.
+            found.push((Bytes::copy_from_slice(&kv.key), kv.mod_revision));
         }
         ControlFlow::Continue(())
     };
     let next_key = reader.scan(from, visit).await?;
 
+    let keys: Vec<&[u8]> = found.iter().map(|(key, _)| &**key).collect();
+    let mut rows = Vec::new();
+    for ((key, revision), name) in found.iter().zip(render::distinct_names(&keys)) {
+        let link = View::of_current_value(key).link(&name);
+        rows.push(format!("<tr><td>{link}</td><td>{revision}</td></tr>\n"));
+    }
+
     let count_text = count_with_noun(rows.len() as u64, "key", "keys");
     let scope = partial_scan_suffix(from, next_key.as_ref());
+    // Show an escape as the visitor has typed it.
     let heading = format!(
-        "<h2>{count_text} with “{}”{scope}</h2>",
-        render::truncated_line(&bytes)
+        "<h2>{count_text} with “<bdi>{}</bdi>”{scope}</h2>",
+        render::escaped_text(text).replace(r"\x5cx", r"\x")
     );
     let table = if rows.is_empty() {
         r#"<p class="hint">Values are not searched.</p>"#.to_owned()
@@ -56,19 +67,17 @@ pub(super) async fn render_results(
     Ok(format!("{heading}{table}{pager}"))
 }
 
-fn render_result_row(kv: &KeyValue) -> String {
-    let key = View::of_current_value(&kv.key).link(&render::truncated_line(&kv.key));
-    format!("<tr><td>{key}</td><td>{}</td></tr>\n", kv.mod_revision)
-}
-
 /// The suffix for a result count if the scan covered only a part of the keys. Otherwise empty.
 pub(super) fn partial_scan_suffix(from: &Bytes, next_key: Option<&Bytes>) -> &'static str {
-    let is_complete = from.is_empty() && next_key.is_none();
-    if is_complete { "" } else { " in this part" }
+    match next_key {
+        Some(_) => " in this part",
+        None if from.is_empty() => "",
+        None => r#"<span class="later-part"> in this part</span>"#,
+    }
 }
 
 /// Renders the pagination of a scan: where this page starts, and links to the first and the next
-/// page. If the page is empty, the browser follows the link to the next page automatically.
+/// page. If the page is empty, the page's script continues with the next one.
 pub(super) fn render_pager(
     from: &Bytes,
     next_key: Option<Bytes>,
@@ -79,9 +88,9 @@ pub(super) fn render_pager(
     if !from.is_empty() {
         let from = render::truncated_line(from);
         html += &format!(
-            "<span>This part starts at {from}. Earlier keys are not checked again.</span>"
+            r#"<span class="later-part">This part starts at {from}. {}</span>"#,
+            starting_at(Bytes::new()).link("Back to the start")
         );
-        html += &starting_at(Bytes::new()).link("Back to the start");
     }
 
     if let Some(next_key) = next_key {

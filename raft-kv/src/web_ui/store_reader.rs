@@ -115,6 +115,14 @@ impl Span {
         has_keys.then_some(Self { from, to })
     }
 
+    /// This span without the keys from `to` on. None if nothing is left.
+    pub(super) fn part_before_key(&self, to: &Bytes) -> Option<Self> {
+        self.intersection(&Self {
+            from: Bytes::new(),
+            to: Some(to.clone()),
+        })
+    }
+
     /// The part of this span after the end of `other`. None if nothing is left.
     pub(super) fn part_after(&self, other: &Self) -> Option<Self> {
         self.part_from_key(other.to.as_ref()?)
@@ -134,7 +142,7 @@ impl Span {
     }
 }
 
-/// One page of keys from the start of a span, and the span that remains.
+/// One page of keys from an end of a span, and the span that remains.
 #[derive(Default)]
 pub(super) struct KeyPage {
     pub(super) kvs: Vec<KeyValue>,
@@ -233,6 +241,28 @@ impl Reader {
             ..part.to_query()
         };
         self.read_page(span, query).await
+    }
+
+    /// Like [`read_keys`](Self::read_keys), but from the end of the span backwards.
+    pub(super) async fn read_last_keys(&self, span: &Span, limit: u64) -> Result<KeyPage, Error> {
+        let parts = self.readable_spans.iter();
+        let parts = parts.filter_map(|readable| span.intersection(readable));
+        let Some(part) = parts.max_by_key(|part| (part.to.is_none(), part.to.clone())) else {
+            return Ok(KeyPage::default());
+        };
+        let query = Query {
+            limit,
+            keys_only: true,
+            reverse: true,
+            ..part.to_query()
+        };
+        let QueryReply { kvs, more, .. } = self.query(query).await?;
+
+        let remaining = match kvs.last() {
+            Some(lowest) if more => span.part_before_key(&lowest.key),
+            _ => span.part_before_key(&part.from),
+        };
+        Ok(KeyPage { kvs, remaining })
     }
 
     /// Like [`read_keys`](Self::read_keys), with the values.

@@ -10,10 +10,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 use raft_kv_api::{KEY_BYTES_MAX, Revision};
 use raft_node_http::Tab;
 
-use super::{Error, KEYS_TAB, LOCKS_TAB};
+use super::{Error, KEYS_TAB, LOCKS_TAB, render};
 
-/// The maximum length of a search text, in bytes.
-pub(super) const SEARCH_BYTES_MAX: usize = 256;
+/// The maximum length of a search text, in the UTF-16 units that a browser counts.
+pub(super) const SEARCH_LENGTH_MAX: usize = 256;
 /// The longest key that a URL contains in percent-encoding. Longer keys use base64.
 const PERCENT_ENCODED_KEY_BYTES_MAX: usize = 1024;
 /// The bytes that are percent-encoded in a URL. No other byte is special in a query or in HTML.
@@ -37,6 +37,8 @@ pub(super) enum View {
     Search { text: String, from: Bytes },
     /// The locks, starting with the key `from`.
     Locks { from: Bytes },
+    /// The queue of one lock, without its first `skip` clients.
+    Queue { name: Bytes, skip: usize },
 }
 
 /// A key, with the revisions at which the page shows its value and its history.
@@ -58,6 +60,18 @@ impl View {
         }
     }
 
+    /// What the view shows, for the title of its window.
+    pub(super) fn subject(&self) -> String {
+        match self {
+            Self::Folder(path) | Self::FolderFrom(path) | Self::Queue { name: path, .. } => {
+                render::title_text(path)
+            }
+            Self::Key(version) => render::title_text(&version.key),
+            Self::Search { text, .. } => format!("“{}”", render::title_text(text.as_bytes())),
+            Self::Locks { .. } => String::new(),
+        }
+    }
+
     /// The view of a key's current value.
     pub(super) fn of_current_value(key: &Bytes) -> Self {
         Self::Key(KeyAtRevision {
@@ -71,15 +85,21 @@ impl View {
     pub(super) fn parse(tab: Tab, query: &str) -> Result<Self, Error> {
         let from = parse_key_parameter(query, "from")?;
         if tab == LOCKS_TAB {
-            return Ok(Self::Locks { from });
+            let name = parse_key_parameter(query, "lock")?;
+            if name.is_empty() {
+                return Ok(Self::Locks { from });
+            }
+            let skip = query_parameter(query, "skip").map_or(Ok(0), str::parse);
+            let skip = skip.map_err(|_| Error::InvalidUrl("a position must be a number"))?;
+            return Ok(Self::Queue { name, skip });
         }
 
-        let text = decode_query_value(query_parameter(query, "search").unwrap_or_default());
-        if text.len() > SEARCH_BYTES_MAX {
+        let text = parse_key_parameter(query, "search")?;
+        let text = String::from_utf8_lossy(&text).into_owned();
+        if text.encode_utf16().count() > SEARCH_LENGTH_MAX {
             return Err(Error::InvalidUrl("the text to search for is too long"));
         }
         if !text.is_empty() {
-            let text = String::from_utf8_lossy(&text).into_owned();
             return Ok(Self::Search { text, from });
         }
 
@@ -109,15 +129,24 @@ impl View {
             Self::FolderFrom(path) => (KEYS_TAB, vec![format_key_parameter("from", path)]),
             Self::Key(version) => {
                 let key = format_key_parameter("key", &version.key);
-                let revision = format_revision_parameter("revision", version.revision);
-                let history = format_revision_parameter("history", version.history_start);
+                let revision = format_number_parameter("revision", version.revision);
+                let history = format_number_parameter("history", version.history_start);
                 (KEYS_TAB, vec![key, revision, history])
             }
             Self::Search { text, from } => {
-                let search = format_key_parameter("search", text.as_bytes());
+                // In percent-encoding, a long text and a long key would not fit together.
+                let search = if text.len() > SEARCH_LENGTH_MAX {
+                    format!("search64={}", BASE64_STANDARD.encode(text))
+                } else {
+                    format_key_parameter("search", text.as_bytes())
+                };
                 (KEYS_TAB, vec![search, format_key_parameter("from", from)])
             }
             Self::Locks { from } => (LOCKS_TAB, vec![format_key_parameter("from", from)]),
+            Self::Queue { name, skip } => {
+                let skip = format_number_parameter("skip", *skip as u64);
+                (LOCKS_TAB, vec![format_key_parameter("lock", name), skip])
+            }
         };
 
         parameters.retain(|parameter| !parameter.is_empty());
@@ -181,11 +210,11 @@ fn format_key_parameter(name: &str, key: &[u8]) -> String {
     }
 }
 
-/// Formats a revision as a query parameter. Returns an empty string for revision 0.
-fn format_revision_parameter(name: &str, revision: Revision) -> String {
-    match revision {
+/// Formats a number as a query parameter. Returns an empty string for 0.
+fn format_number_parameter(name: &str, number: u64) -> String {
+    match number {
         0 => String::new(),
-        _ => format!("{name}={revision}"),
+        _ => format!("{name}={number}"),
     }
 }
 
@@ -201,19 +230,24 @@ mod tests {
         for key in [b"a b+c&key=%41#\"<".to_vec(), all_bytes, longest] {
             let key = Bytes::from(key);
             let from = Bytes::from([&key[..], &[0]].concat());
-            let text = "<".repeat(SEARCH_BYTES_MAX);
+            let search = |letter: &str| View::Search {
+                text: letter.repeat(SEARCH_LENGTH_MAX),
+                from: from.clone(),
+            };
             let views = [
                 View::Folder([&key[1..], b"/"].concat().into()),
                 View::FolderFrom(key.clone()),
+                View::Queue {
+                    name: key.clone(),
+                    skip: 100,
+                },
                 View::Key(KeyAtRevision {
                     key,
                     revision: 7,
                     history_start: u64::MAX,
                 }),
-                View::Search {
-                    text,
-                    from: from.clone(),
-                },
+                search("<"),
+                search("語"),
                 View::Locks { from },
             ];
 
@@ -237,7 +271,7 @@ mod tests {
     #[test]
     fn invalid_urls_are_rejected() {
         let long_key = format!("key={}", "k".repeat(KEY_BYTES_MAX + 1));
-        let long_text = format!("search={}", "k".repeat(SEARCH_BYTES_MAX + 1));
+        let long_text = format!("search={}", "k".repeat(SEARCH_LENGTH_MAX + 1));
         for query in [
             "key=k&revision=-1",
             "key64=!",

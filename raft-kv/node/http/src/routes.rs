@@ -34,7 +34,7 @@ use super::handler::Handler;
 use super::health::{self, CheckResult, Probe};
 use super::metrics::{self, MetricInputs, ProcessStats};
 use super::status_page;
-use super::web_ui_tabs::{self, Tab, Tabs, Visitor};
+use super::web_ui_tabs::{self, Tab, Tabs, Visitor, is_refresh};
 use crate::EVICTABLE_CONNECTIONS_MIN;
 
 /// How long to wait for a reply from the node loop, which usually takes a few milliseconds.
@@ -126,6 +126,8 @@ struct StatusJson<'a> {
     election_timeout_ms: u64,
     election_in_ms: Option<u64>,
     recent: Vec<(u64, u64)>,
+    /// The ids of the voters, according to this node's log.
+    voters: Vec<u64>,
 }
 
 impl Site {
@@ -294,12 +296,17 @@ impl Site {
                     response.headers_mut().insert(header::LOCATION, path);
                 }
             }
-            // This header makes browsers prompt for a user name and a password.
+            // `Basic` makes browsers prompt for a user name and a password. A refresh must not wait
+            // for that prompt, because the page shows its old data meanwhile.
             StatusCode::UNAUTHORIZED => {
-                let basic = HeaderValue::from_static("Basic realm=\"raft-kv\"");
+                let challenge = HeaderValue::from_static(if is_refresh(request.uri()) {
+                    "Bearer realm=\"raft-kv\""
+                } else {
+                    "Basic realm=\"raft-kv\""
+                });
                 response
                     .headers_mut()
-                    .insert(header::WWW_AUTHENTICATE, basic);
+                    .insert(header::WWW_AUTHENTICATE, challenge);
             }
             // The body is not read, so the connection cannot be used again.
             StatusCode::PAYLOAD_TOO_LARGE => {
@@ -502,8 +509,7 @@ impl Site {
                     .status_page
                     .get(Handle::current(), || site.render_status_page());
                 match page.await.flatten() {
-                    // Serve only the `<main>` element when the page's script asks for a refresh.
-                    Some(page) if uri.query() == Some("part=main") => {
+                    Some(page) if is_refresh(uri) => {
                         build_response(StatusCode::OK, CONTENT_TYPE_HTML, page.main)
                     }
                     Some(page) => build_response(StatusCode::OK, CONTENT_TYPE_HTML, page.whole),
@@ -581,6 +587,8 @@ impl Site {
         } = NodeState::clone(&state);
         node.disk_bytes = disk_bytes;
         let election_timeout_ms = node.election_timeout_ms;
+        let voters = node.members.iter().filter(|member| member.voter);
+        let voters = voters.map(|voter| voter.id).collect();
 
         let own_member = node
             .members
@@ -606,6 +614,7 @@ impl Site {
             election_in_ms: election_in
                 .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
             recent: recent_terms,
+            voters,
         });
         build_response(StatusCode::OK, CONTENT_TYPE_JSON, status.to_string())
     }

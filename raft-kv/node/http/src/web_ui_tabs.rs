@@ -47,8 +47,11 @@ pub struct Visitor {
 pub struct TabContent {
     /// The HTTP status of the response.
     pub status: StatusCode,
-    /// The HTML inside the `<main>` element. The browser follows a link with the attribute
-    /// `data-follow` at once.
+    /// What the page shows, such as a key, for the title of the window. Empty for the tab's start.
+    pub subject: String,
+    /// The HTML inside the `<main>` element. If it has a link with the attribute `data-follow`, the
+    /// page shows the content behind that link instead. It then leaves out the elements of the class
+    /// `later-part`, unless this content has one too.
     pub html: String,
 }
 
@@ -164,17 +167,31 @@ pub(crate) async fn respond(
         .clone()
         .render(tab, query.into(), visitor.clone())
         .await;
+    let title = match content.subject.as_str() {
+        "" => title.clone(),
+        subject => format!("{subject} – {title}"),
+    };
     let main = format!(
-        r#"<main class="status" data-title="{title}" data-node="{node_id}">{}</main>"#,
+        r#"<main class="status" data-title="{}" data-node="{node_id}">{}</main>"#,
+        escape_html(&title),
         content.html
     );
 
-    // Serve only the `<main>` element when the page's script asks for a refresh.
-    if query.split('&').any(|parameter| parameter == "part=main") {
+    if is_refresh(request.uri()) {
         build_response(content.status, CONTENT_TYPE_HTML, main)
     } else {
+        let layout = PageLayout {
+            title: &title,
+            ..layout
+        };
         build_response(content.status, CONTENT_TYPE_HTML, layout.render_page(&main))
     }
+}
+
+/// Whether the page's script asks for a refresh, which has only the `<main>` element.
+pub(crate) fn is_refresh(uri: &Uri) -> bool {
+    let query = uri.query().unwrap_or_default();
+    query.split('&').any(|parameter| parameter == "part=main")
 }
 
 /// Whether the browser's headers mark a request as cross-site. The other site cannot read the
