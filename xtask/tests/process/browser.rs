@@ -1,10 +1,12 @@
 //! A headless Chromium, controlled through chromedriver by plain HTTP and JSON (the W3C's WebDriver
 //! protocol).
 
-use std::io::{BufRead, BufReader};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
 use serde_json::{Value, json};
+use xtask::cargo::workspace_root;
 use xtask::local::wait_for;
 use xtask_process::{Process, free_port, hermetic_command};
 use xtask_testing::http::Http;
@@ -46,6 +48,8 @@ impl Browser {
             session: String::new(),
         };
         let wanted = json!({"capabilities": {"alwaysMatch": {
+            // The browser does not know the CA of a test.
+            "acceptInsecureCerts": true,
             "goog:chromeOptions": {"args": arguments},
             "goog:loggingPrefs": {"browser": "ALL"},
         }}});
@@ -100,6 +104,19 @@ impl Browser {
         outcome.unwrap();
     }
 
+    /// Waits until the first element that a CSS selector finds contains a text.
+    pub(crate) fn wait_for_text(&self, selector: &str, text: &str) {
+        self.wait_until(&format!(
+            "document.querySelector({})?.textContent.includes({}) === true",
+            json!(selector),
+            json!(text)
+        ));
+    }
+
+    pub(crate) fn reload(&self) {
+        self.send_command("POST", "/refresh", &json!({}));
+    }
+
     /// Clicks the element that a CSS selector finds.
     pub(crate) fn click(&self, selector: &str) {
         let found = self.send_command(
@@ -118,14 +135,24 @@ impl Browser {
         self.send_command("POST", &format!("/element/{element}/click"), &json!({}));
     }
 
-    /// Takes a picture of the window in the light or dark theme: a PNG in base64.
-    pub(crate) fn screenshot(&self, theme: &str) -> String {
+    /// Saves a picture of the window as the README's picture of the demo in this theme.
+    pub(crate) fn save_picture(&self, theme: &str) {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
         self.devtools("Emulation.setEmulatedMedia", &media);
-        self.send_command("GET", "/screenshot", &Value::Null)
-            .as_str()
-            .unwrap()
-            .to_owned()
+        let picture = self.send_command("GET", "/screenshot", &Value::Null);
+
+        let path = workspace_root().join(format!("docs/guide/images/demo-{theme}.png"));
+        let mut decoder = hermetic_command("base64")
+            .arg("--decode")
+            .stdin(Stdio::piped())
+            .stdout(File::create(path).unwrap())
+            .spawn()
+            .unwrap();
+        let mut input = decoder.stdin.take().unwrap();
+        let encoded = picture.as_str().unwrap();
+        input.write_all(encoded.as_bytes()).unwrap();
+        drop(input);
+        assert!(decoder.wait().unwrap().success());
     }
 
     /// The browser's log since the last call, for example a violation of the content security

@@ -58,7 +58,9 @@ impl ClusterCommand {
         // first.
         binaries();
         // Compiling may take longer than any time limit of a test.
-        BUILT.call_once(|| drop(Binaries::build(false).unwrap()));
+        if !command.get_args().any(|argument| argument == "--programs") {
+            BUILT.call_once(|| drop(Binaries::build(false).unwrap()));
+        }
 
         command
             .stdin(Stdio::piped())

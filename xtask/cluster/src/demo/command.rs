@@ -22,6 +22,7 @@ cli COMMAND…      run raft-cli COMMAND… on this cluster
 cli=S COMMAND…    the same, and expect exit status S
 help              show this list
 quit              stop all nodes (also Ctrl-C)
+Run a command that does not end, such as `watch`, in another terminal.
 N is a number, `leader` or `all`. Lines that start with # are comments.";
 
 /// A command for the cluster.

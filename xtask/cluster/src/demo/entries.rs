@@ -4,69 +4,129 @@
 //! and term are equal in all logs (paper section 5.3), so one list serves all nodes. The status of
 //! a node tells the page which of them it has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use super::observed::Status;
 use crate::local::ABSENT_KEY;
 
-/// How many entries are kept for a page that is opened later.
-const ENTRIES_MAX: usize = 256;
-/// How many sessions of the demo itself are remembered.
-const SESSIONS_MAX: usize = 256;
+/// How many entries are kept. The page shows the last 32 indexes, where logs may differ.
+const ENTRIES_MAX: usize = 96;
 /// How many characters of a key are shown.
 const KEY_CHARS_MAX: usize = 40;
 /// How many writes of a transaction are shown.
 const WRITES_MAX: usize = 3;
 
+struct Entry {
+    text: String,
+    label: Option<String>,
+    deletes: bool,
+    /// Whether the entry opens or ends a session.
+    is_session: bool,
+    /// The session and the sequence number of a client's command. A retry has the same ones.
+    request: Option<(u64, u64)>,
+    /// Whether the story is still to tell of the entry's commit.
+    is_news: bool,
+    is_known_committed: bool,
+    /// The index of the committed entry of which this one is a retry.
+    retry_of: Option<u64>,
+}
+
 #[derive(Default)]
 pub(super) struct Entries {
-    /// The entries by index and term, each with its sequence number in the feed.
-    kept: BTreeMap<(u64, u64), (u64, Value)>,
-    /// The sessions of the demo's own clients. Each of them starts by deleting [`ABSENT_KEY`].
-    own_sessions: BTreeSet<u64>,
+    /// The entries by index and term.
+    kept: BTreeMap<(u64, u64), Entry>,
+    /// For each term, the last of its entries that is known to be committed. So are all before it.
+    committed_up_to: BTreeMap<u64, u64>,
 }
 
 impl Entries {
-    /// Adds a line that a node has printed, unless it is known or is no entry. `at` is none for an
-    /// entry that is no news, because it is older than the page.
-    pub(super) fn add(&mut self, line: &Value, number: u64, at: Option<u64>) {
-        let (Some(index), Some(term)) = (line["index"].as_u64(), line["term"].as_u64()) else {
-            return;
-        };
-        if self.kept.contains_key(&(index, term)) {
-            return;
-        }
-
-        let session = line["session"].as_u64().filter(|session| *session != 0);
-        if is_probe(line) {
-            self.own_sessions.extend(session);
-        }
-        // The page reports its own writes already.
-        let is_own = session.is_some_and(|session| self.own_sessions.contains(&session));
-
-        let label = label(line);
-        let entry = json!({
-            "index": index, "term": term, "text": text(line), "label": label,
-            "deletes": line["operation"] == "delete",
-            "session": matches!(name(line), "register_session" | "end_session"),
-            "at": at.filter(|_| label.is_some() && !is_own),
+    /// Adds a line that a node has printed, unless the entry is known.
+    pub(super) fn add(&mut self, index: u64, term: u64, line: &Value, is_news: bool) {
+        self.kept.entry((index, term)).or_insert_with(|| {
+            let label = label(line);
+            let request = line["session"].as_u64().zip(line["sequence"].as_u64());
+            Entry {
+                text: text(line),
+                deletes: line["operation"] == "delete" && !is_probe(line),
+                is_session: matches!(name(line), "register_session" | "end_session"),
+                request: request.filter(|(session, sequence)| *session != 0 && *sequence != 0),
+                is_news: is_news && label.is_some() && !is_test_write(line),
+                label,
+                is_known_committed: false,
+                retry_of: None,
+            }
         });
-        self.kept.insert((index, term), (number, entry));
 
         if self.kept.len() > ENTRIES_MAX {
             self.kept.pop_first();
         }
-        if self.own_sessions.len() > SESSIONS_MAX {
-            self.own_sessions.pop_first();
+    }
+
+    /// Learns from the status of a node which entries are committed.
+    pub(super) fn note_committed(&mut self, status: &Status) {
+        let mut end = status.commit.min(status.last);
+        for &(first, term) in status.recent.iter().rev() {
+            if first <= end {
+                let known = self.committed_up_to.entry(term).or_default();
+                *known = end.max(*known);
+                end = first - 1;
+            }
         }
     }
 
-    /// The entries that were added after this number, in the order of the log.
-    pub(super) fn after(&self, after: u64) -> Vec<&Value> {
-        let new = self.kept.values().filter(|(number, _)| *number > after);
-        new.map(|(_, entry)| entry).collect()
+    pub(super) fn is_committed(&self, index: u64, term: u64) -> bool {
+        let end = self.committed_up_to.get(&term);
+        end.is_some_and(|end| index <= *end)
     }
+
+    /// The index and the description of each entry that the story should now tell as committed.
+    pub(super) fn take_committed_news(&mut self) -> Vec<(u64, String)> {
+        let mut first_attempts = BTreeMap::new();
+        let mut news = Vec::new();
+
+        for (&(index, term), entry) in &mut self.kept {
+            let committed_up_to = self.committed_up_to.get(&term);
+            if committed_up_to.is_none_or(|end| index > *end) {
+                continue;
+            }
+            let first_attempt = entry
+                .request
+                .map(|request| *first_attempts.entry(request).or_insert(index));
+            if std::mem::replace(&mut entry.is_known_committed, true) {
+                continue;
+            }
+
+            entry.retry_of = first_attempt.filter(|first| *first != index);
+            if let Some(first) = entry.retry_of {
+                entry.text = format!(
+                    "a retry of entry {first}, whose client had no response. Both have the same \
+                     number in the client's session, so the nodes apply only the first"
+                );
+            }
+            if entry.is_news || entry.retry_of.is_some() {
+                news.push((index, entry.text.clone()));
+            }
+        }
+        news
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let entry = |((index, term), entry): (&(u64, u64), &Entry)| {
+            json!({
+                "index": index, "term": term, "text": entry.text, "label": entry.label,
+                "deletes": entry.deletes, "session": entry.is_session,
+                "retry": entry.retry_of.is_some(),
+            })
+        };
+        self.kept.iter().map(entry).collect()
+    }
+}
+
+/// Whether the entry only tests that the cluster commits.
+fn is_test_write(line: &Value) -> bool {
+    is_probe(line) || name(line) == "test_write"
 }
 
 /// Whether this is the write with which the demo checks that the cluster works.
@@ -88,10 +148,10 @@ fn writes(line: &Value) -> &[Value] {
     }
 }
 
-/// The label of an entry's box on the page. `None` for an entry that no user has asked for.
+/// The label of an entry's box on the page. `None` for the bookkeeping of leaders and clients.
 fn label(line: &Value) -> Option<String> {
     match name(line) {
-        _ if is_probe(line) => None,
+        _ if is_test_write(line) => Some("(test)".to_owned()),
         "put" | "delete" | "transaction" => {
             let shown = writes(line).iter().take(WRITES_MAX);
             let keys: Vec<String> = shown.map(|write| short_keys(&write["keys"])).collect();
@@ -105,7 +165,8 @@ fn label(line: &Value) -> Option<String> {
 /// Describes an entry in words. A command may still be rejected when the nodes apply it.
 fn text(line: &Value) -> String {
     let text = match name(line) {
-        _ if is_probe(line) => "the demo checks that writes work",
+        _ if is_probe(line) => "a test write of the demo, which changes nothing",
+        "test_write" => "a test write of a health check or a status page, which changes nothing",
         "put" | "delete" | "transaction" => return text_of_writes(line),
         "noop" => "a new leader begins its term",
         "membership" => "the members of the cluster",
@@ -179,11 +240,17 @@ fn printable(key: &Value) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn command(index: u64, session: u64, operation: &str, key: &str) -> Value {
-        json!({
-            "index": index, "term": 1, "session": session, "operation": operation,
-            "keys": {"key": key},
-        })
+    fn put(session: u64, key: &str) -> Value {
+        json!({"session": session, "sequence": 1, "operation": "put", "keys": {"key": key}})
+    }
+
+    fn committed(commit: u64, recent: &[(u64, u64)]) -> Status {
+        Status {
+            commit,
+            last: 9,
+            recent: recent.to_vec(),
+            ..Status::default()
+        }
     }
 
     #[test]
@@ -222,33 +289,45 @@ mod tests {
     }
 
     #[test]
-    fn only_new_writes_of_other_clients_are_shown_as_events() {
+    fn new_write_is_told_once_when_it_is_committed() {
         let mut entries = Entries::default();
-        entries.add(&command(1, 5, "put", "old"), 1, None);
-        entries.add(&command(2, 6, "delete", ABSENT_KEY), 2, Some(20));
-        entries.add(&command(3, 6, "put", "demo"), 3, Some(30));
-        entries.add(&command(4, 7, "put", "demo"), 4, Some(40));
-        // Another node prints the same entry.
-        entries.add(&command(4, 7, "put", "demo"), 5, Some(50));
+        entries.add(1, 1, &put(5, "old"), false);
+        entries.add(2, 1, &json!({"operation": "test_write"}), true);
+        entries.add(3, 1, &put(6, "new"), true);
+        entries.add(4, 1, &put(7, "replaced"), true);
+        assert_eq!(entries.take_committed_news(), []);
 
-        let shown = entries.after(0).into_iter();
-        let shown: Value = shown
-            .map(|entry| json!([entry["label"], entry["at"]]))
-            .collect();
-        let expected = json!([["old", null], [null, null], ["demo", null], ["demo", 40]]);
-        assert_eq!(shown, expected);
-        assert!(entries.after(4).is_empty());
+        entries.note_committed(&committed(4, &[(1, 1), (4, 2)]));
+        assert_eq!(entries.take_committed_news(), [(3, r#"put "new""#.into())]);
+        assert_eq!(entries.to_json()[1]["label"], "(test)");
+
+        // Another node prints the same entry.
+        entries.add(3, 1, &put(6, "new"), true);
+        assert_eq!(entries.take_committed_news(), []);
+    }
+
+    #[test]
+    fn second_committed_entry_of_a_request_is_explained_as_a_retry() {
+        for (recent, is_retry) in [([(1, 1), (2, 2)], true), ([(1, 2), (2, 2)], false)] {
+            let mut entries = Entries::default();
+            entries.add(1, 1, &put(5, "a"), false);
+            entries.add(3, 2, &put(5, "a"), false);
+            entries.note_committed(&committed(3, &recent));
+
+            let news = entries.take_committed_news();
+            let is_explained = |(_, text): &(u64, String)| text.starts_with("a retry of entry 1");
+            assert_eq!(news.iter().any(is_explained), is_retry);
+        }
     }
 
     #[test]
     fn entry_list_drops_the_oldest_log_entries_beyond_its_limit() {
         let mut entries = Entries::default();
-        for index in 1..=300 {
-            entries.add(&command(index, 1, "put", "a"), index, None);
+        for index in 1..=100 {
+            entries.add(index, 1, &put(1, "a"), false);
         }
 
-        let kept = entries.after(0);
-        assert_eq!(kept.len(), ENTRIES_MAX);
-        assert_eq!(kept[0]["index"], 45);
+        assert_eq!(entries.kept.len(), ENTRIES_MAX);
+        assert_eq!(entries.to_json()[0]["index"], 5);
     }
 }

@@ -8,8 +8,13 @@ mod data_dir;
 mod entries;
 mod feed;
 mod leader_watch;
+mod observed;
 mod page;
+mod page_command;
+mod picture;
 mod session;
+mod story;
+mod writer;
 
 use std::fs;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -19,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{self, Sender};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, error::ErrorKind};
@@ -39,6 +44,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long nodes may take to stop with `--slow`. The leader would try to transfer leadership for 6
 /// s, although all nodes stop.
 const SLOW_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit of `raft-cli` for the requests of a command: five election timeouts.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a message takes with `--slow`.
 const SLOW_MESSAGE_DELAY: Duration = Duration::from_millis(300);
 /// The number of ids with a connection through the forwarder, so that nodes can be added later.
@@ -141,7 +149,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         ));
     }
 
-    let feed = Feed::new(arguments.slow.then_some(SLOW_MESSAGE_DELAY));
+    let (message_delay, client_timeout) = if arguments.slow {
+        (SLOW_MESSAGE_DELAY, SLOW_CLIENT_TIMEOUT)
+    } else {
+        (Duration::ZERO, CLIENT_TIMEOUT)
+    };
+    let feed = Feed::new(message_delay);
     if script.is_none() && arguments.page_port != Some(0) {
         feed.follow_messages(cluster.network().watch());
         feed.follow_entries(cluster.watch_entries());
@@ -152,7 +165,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         print_event(&format!("n{id} started at {}", cluster.endpoint(id)));
     }
 
-    let mut session = Session::new(cluster, interrupted, feed);
+    let mut session = Session::new(cluster, interrupted, feed, client_timeout);
     let outcome = match session.wait_ready(READY_TIMEOUT) {
         Ok(Some(leader)) => serve(&mut session, leader, arguments, script.as_deref(), &folder),
         Ok(None) => Ok(()),
@@ -247,13 +260,15 @@ fn serve(
     folder: &str,
 ) -> Result<()> {
     print_event(&format!("n{leader} leads"));
-    session.feed.set_ready();
+    session.feed.picture().is_ready = true;
     print_line(&format!("ready: {}", session.cluster.endpoints().join(",")));
     match (&arguments.script, script) {
         (Some(path), Some(script)) => session.run_script(&path.display().to_string(), script),
         _ => {
             let (sender, inputs) = mpsc::channel();
+            session.update_feed()?;
             if let Some(listener) = page_listener(arguments)? {
+                session.start_writer()?;
                 let address = Page::serve(listener, Arc::clone(&session.feed), sender.clone())?;
                 print_line(&format!("page: {address}"));
             }
@@ -261,7 +276,7 @@ fn serve(
             print_line(&next_steps(&session.cluster, arguments.etcd, folder));
             // Keep a sender, so that the channel stays open when standard input ends.
             read_standard_input(sender.clone());
-            session.run_interactive(&inputs, leader)
+            session.run_interactive(inputs, leader)
         }
     }
 }
@@ -347,6 +362,12 @@ fn read_standard_input(inputs: Sender<Input>) {
             let _ = inputs.send(Input::Line("quit".to_owned()));
         }
     });
+}
+
+/// Milliseconds since 1970, as in the browser.
+fn now_ms() -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed();
+    now.unwrap_or_default().as_millis() as u64
 }
 
 /// Prints a line. A closed output is no error.

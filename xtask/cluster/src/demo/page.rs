@@ -2,13 +2,12 @@
 //!
 //! | request | response |
 //! |---|---|
-//! | `GET /`, `/page.css`, `/page.js` | the files in the folder `page` |
-//! | `GET /feed?after=N` | the events after number N, see `feed.rs` |
-//! | `GET /status`, `/status.css` | the status page of the first node that responds |
-//! | `POST /do` | runs the command in the body, like one from standard input |
+//! | `GET /`, `/NAME` | the files in the folder `page` |
+//! | `GET /feed?after=N` | the cluster as it is now, with the messages after number N |
+//! | `POST /do` | runs the commands in the body, one for each line |
 //!
-//! Other pages in the same browser can reach 127.0.0.1 too. So a command needs the token that only
-//! the terminal shows, and only a few commands are allowed.
+//! The last two need the token that only the terminal shows, because other pages in the same browser
+//! can reach 127.0.0.1 too. Each run has a new token, so a tab never mixes two clusters.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -21,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::feed::Feed;
+use super::page_command::PageCommand;
 use super::session::Input;
 
 const REQUEST_BYTES_MAX: u64 = 8 * 1024;
@@ -31,6 +31,19 @@ const HEADERS: &str = "Cache-Control: no-store\r\n\
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'\r\n\
     Referrer-Policy: no-referrer\r\n\
     X-Content-Type-Options: nosniff\r\n";
+
+/// The paths and the texts of the page's scripts.
+const SCRIPTS: [(&str, &str); 9] = [
+    ("/cluster.js", include_str!("page/cluster.js")),
+    ("/commands.js", include_str!("page/commands.js")),
+    ("/dom.js", include_str!("page/dom.js")),
+    ("/exercises.js", include_str!("page/exercises.js")),
+    ("/guide.js", include_str!("page/guide.js")),
+    ("/logs.js", include_str!("page/logs.js")),
+    ("/main.js", include_str!("page/main.js")),
+    ("/stage.js", include_str!("page/stage.js")),
+    ("/story.js", include_str!("page/story.js")),
+];
 
 /// The web server of the page.
 pub(super) struct Page {
@@ -101,28 +114,17 @@ impl Page {
         let _ = stream.write_all((head + &body).as_bytes());
     }
 
-    /// Passes a command on. Returns false if the page must not send it.
-    fn forward_command(&self, line: &str) -> bool {
-        let words: Vec<&str> = line.split(' ').collect();
-        if !words.iter().all(|word| is_literal(word)) {
+    /// Passes commands on. Returns false, and runs none of them, if the page must not send one.
+    fn forward_commands(&self, lines: &str) -> bool {
+        let parse = |line: &str| Some(Input::Page(line.to_owned(), PageCommand::parse(line)?));
+        let Some(inputs) = lines.lines().map(parse).collect::<Option<Vec<_>>>() else {
             return false;
-        }
-
-        let input = match words[..] {
-            ["put", key, value] => Input::Write {
-                key: key.to_owned(),
-                value: value.to_owned(),
-            },
-            ["heal"]
-            | [
-                "kill" | "start" | "pause" | "resume" | "isolate" | "heal" | "transfer",
-                _,
-            ] => Input::Line(line.to_owned()),
-            _ => return false,
         };
 
-        // Sending fails while the cluster stops.
-        let _ = self.inputs.send(input);
+        for input in inputs {
+            // Sending fails while the cluster stops.
+            let _ = self.inputs.send(input);
+        }
         true
     }
 
@@ -147,28 +149,29 @@ impl Page {
             .target
             .split_once('?')
             .unwrap_or((&request.target, ""));
+        let has_token = header("authorization") == format!("Bearer {}", self.token);
+        let script = SCRIPTS.iter().find(|(name, _)| *name == path);
+
         match (request.method.as_str(), path) {
             ("GET", "/") => file("text/html", include_str!("page/index.html")),
             ("GET", "/page.css") => file("text/css", include_str!("page/page.css")),
-            ("GET", "/page.js") => file("text/javascript", include_str!("page/page.js")),
+            ("GET", _) if let Some((_, text)) = script => file("text/javascript", text),
+            (_, "/feed" | "/do") if !has_token => {
+                reject("the token is missing or old: open the address that the terminal shows")
+            }
             ("GET", "/feed") => {
                 let after = query
                     .strip_prefix("after=")
                     .and_then(|number| number.parse().ok());
                 file(
                     "application/json",
-                    &self.feed.after(after.unwrap_or(0)).to_string(),
+                    &self.feed.response(after.unwrap_or(0)).to_string(),
                 )
             }
-            ("GET", "/status") => file("text/html", &self.feed.fetch("/?part=main")),
-            ("GET", "/status.css") => file("text/css", &self.feed.fetch("/page.css")),
             ("POST", "/do") if header("origin") != format!("http://{host}") => {
                 reject("the request comes from another page")
             }
-            ("POST", "/do") if header("authorization") != format!("Bearer {}", self.token) => {
-                reject("the token is missing or old: open the address that the terminal shows")
-            }
-            ("POST", "/do") if self.forward_command(&request.body) => {
+            ("POST", "/do") if self.forward_commands(&request.body) => {
                 ("200 OK", "text/plain", String::new())
             }
             ("POST", "/do") => reject("this command is only for the terminal"),
@@ -184,12 +187,6 @@ impl Page {
             ),
         }
     }
-}
-
-/// Whether a word is only text: no option, file name, quotation mark or second line.
-fn is_literal(word: &str) -> bool {
-    let is_known = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    !word.is_empty() && !word.starts_with('-') && word.chars().all(is_known)
 }
 
 fn read_request(stream: &TcpStream) -> Result<Request> {
@@ -254,52 +251,10 @@ mod tests {
     fn an_idle_connection_is_closed_without_a_response() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut idle = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        Page::serve(listener, Feed::new(None), mpsc::channel().0).unwrap();
+        Page::serve(listener, Feed::new(Duration::ZERO), mpsc::channel().0).unwrap();
 
         let mut response = String::new();
         idle.read_to_string(&mut response).unwrap();
         assert_eq!(response, "");
-    }
-
-    #[test]
-    fn the_page_can_only_send_harmless_commands() {
-        let (inputs, received) = mpsc::channel();
-        let page = Page {
-            port: 1,
-            token: String::new(),
-            feed: Feed::new(None),
-            inputs,
-        };
-
-        let allowed = ["heal", "heal 2", "kill leader", "start 1", "transfer 3"];
-        assert!(allowed.iter().all(|line| page.forward_command(line)));
-        assert!(page.forward_command("put demo 1"));
-
-        for line in [
-            "",
-            "quit",
-            "cli get a",
-            "add",
-            "remove 1",
-            "kill",
-            "kill 1 2",
-            "kill 1\nquit",
-            "put a",
-            "put a @/etc/passwd",
-            "put a -",
-            "put --ttl 1",
-            "put a 'b",
-            "heal ",
-        ] {
-            assert!(!page.forward_command(line), "{line}");
-        }
-
-        let lines = allowed.map(|line| Input::Line(line.to_owned()));
-        let write = Input::Write {
-            key: "demo".to_owned(),
-            value: "1".to_owned(),
-        };
-        let expected: Vec<Input> = lines.into_iter().chain([write]).collect();
-        assert_eq!(received.try_iter().collect::<Vec<_>>(), expected);
     }
 }

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, TryRecvError};
 use std::thread;
 use std::time::Duration;
 
@@ -241,14 +241,7 @@ impl Shell {
     /// # Errors
     /// If the shell has ended, does not respond within its time limit, or prints no JSON.
     pub fn ask(&mut self, line: &str) -> Result<Value> {
-        let input = self
-            .process
-            .stdin
-            .as_mut()
-            .context("the shell was closed")?;
-        writeln!(input, "{line}")
-            .and_then(|()| input.flush())
-            .context("the shell has ended")?;
+        self.send(line)?;
 
         match self.responses.recv_timeout(self.timeout) {
             Ok(response) => serde_json::from_str(&response)
@@ -257,6 +250,33 @@ impl Shell {
                 bail!("`{line}` got no answer within {:?}", self.timeout)
             }
             Err(RecvTimeoutError::Disconnected) => bail!("the shell ended at `{line}`"),
+        }
+    }
+
+    /// Starts a command. [`try_receive`](Self::try_receive) returns its result.
+    ///
+    /// # Errors
+    /// If the shell has ended.
+    pub(crate) fn send(&mut self, line: &str) -> Result<()> {
+        let input = self
+            .process
+            .stdin
+            .as_mut()
+            .context("the shell was closed")?;
+        writeln!(input, "{line}")
+            .and_then(|()| input.flush())
+            .context("the shell has ended")
+    }
+
+    /// The result of the command that was sent, or none if it still runs.
+    ///
+    /// # Errors
+    /// If the shell has ended, or prints no JSON.
+    pub(crate) fn try_receive(&mut self) -> Result<Option<Value>> {
+        match self.responses.try_recv() {
+            Ok(response) => Ok(Some(serde_json::from_str(&response)?)),
+            Err(TryRecvError::Empty) => Ok(None),
+            Err(TryRecvError::Disconnected) => bail!("the shell has ended"),
         }
     }
 
@@ -274,9 +294,12 @@ impl Shell {
 /// Runs a command, and returns its output. Kills it if it takes longer than `within`.
 fn run_to_end(command: &mut Command, within: Duration) -> Result<CliOutput> {
     let process = Process::start(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
-    let output = process
-        .finish(within)
-        .with_context(|| format!("{command:?} does not end"))?;
+    let output = process.finish(within).with_context(|| {
+        // The command's own format would list its whole environment.
+        let arguments = command.get_args().map(OsStr::to_string_lossy);
+        let arguments = shell_words::join(arguments);
+        format!("`raft-cli {arguments}` does not end")
+    })?;
 
     Ok(CliOutput {
         status: output.status.code(),

@@ -8,6 +8,9 @@
 //!   connection is closed. The data on its way arrives later, if both ends still have the
 //!   connection.
 //!
+//! - **Hold the entries** of a node: a connection from or to it stalls at its next `AppendEntries`.
+//!   Until then, heartbeats pass.
+//!
 //! - **Break** connections: both ends are closed at once.
 //!
 //! - **Lose the large packets** of a node, as with a wrong MTU: a connection stalls for good when
@@ -101,6 +104,13 @@ impl Forwarder {
         self.gate.change(|state| {
             state.isolated.insert(node);
         });
+    }
+
+    /// Stalls each connection from or to these nodes at its next `AppendEntries`. Replaces the nodes
+    /// of an earlier call. This affects only connections that are [watched](Self::watch).
+    pub fn hold_entries(&self, nodes: &[u8]) {
+        self.gate
+            .change(|state| state.holding_entries = nodes.to_vec());
     }
 
     /// Reconnects a node.
@@ -201,6 +211,7 @@ struct Gate {
 #[derive(Default)]
 struct GateState {
     isolated: BTreeSet<u8>,
+    holding_entries: Vec<u8>,
     losing_large_packets: BTreeSet<u8>,
     /// Rate limits in bytes a second, by receiver.
     rates: BTreeMap<u8, u32>,
@@ -242,6 +253,15 @@ impl Gate {
             .wait_while(state, cut)
             .unwrap_or_else(PoisonError::into_inner);
         !state.closed
+    }
+
+    /// Waits until the entries between two nodes are not held.
+    fn wait_for_release_of_entries(&self, a: u8, b: u8) {
+        let is_held = |state: &mut GateState| {
+            let nodes = &state.holding_entries;
+            !state.closed && (nodes.contains(&a) || nodes.contains(&b))
+        };
+        drop(self.changed.wait_while(self.lock(), is_held));
     }
 
     /// How many bytes a node may receive at a time.
@@ -355,8 +375,10 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
             .get(..*read.as_ref().unwrap_or(&0))
             .unwrap_or_default();
 
-        if let Some(reporter) = &mut reporter {
-            reporter.read(bytes);
+        if let Some(reporter) = &mut reporter
+            && reporter.read(bytes)
+        {
+            gate.wait_for_release_of_entries(from, to);
         }
 
         let mut report = |lost| reporter.as_mut().into_iter().for_each(|to| to.report(lost));

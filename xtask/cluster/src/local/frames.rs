@@ -17,7 +17,7 @@ const ENVELOPE: u8 = 1;
 const ENVELOPE_BYTES: usize = 85;
 
 /// The messages of an election: `PreVote`, `RequestVote`, their responses, and `TimeoutNow`.
-pub const ELECTION_MESSAGES: [u8; 5] = [1, 2, 3, 4, 10];
+const ELECTION_MESSAGES: [u8; 5] = [1, 2, 3, 4, 10];
 
 /// A Raft message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +28,15 @@ pub struct Message {
     pub term: u64,
     /// Whether the vote is granted. None if it is not a response to a candidate.
     pub granted: Option<bool>,
+}
+
+impl Message {
+    pub(crate) const PRE_VOTE: u8 = 1;
+    pub(crate) const REQUEST_VOTE: u8 = 3;
+    pub(crate) const REQUEST_VOTE_RESPONSE: u8 = 4;
+    pub(crate) const APPEND_ENTRIES: u8 = 5;
+    pub(crate) const HEARTBEAT: u8 = 7;
+    pub(crate) const TIMEOUT_NOW: u8 = 10;
 }
 
 /// Messages that one node sent to another.
@@ -77,8 +86,12 @@ impl Reporter {
         }
     }
 
-    pub(super) fn read(&mut self, bytes: &[u8]) {
+    /// Parses the next bytes. Returns whether they have an `AppendEntries`.
+    pub(super) fn read(&mut self, bytes: &[u8]) -> bool {
+        let mut has_entries = false;
         self.reader.read(bytes, |message| {
+            has_entries |= message.number == Message::APPEND_ENTRIES;
+
             let seen = self.seen.entry(message.number).or_insert(PendingReport {
                 message,
                 count: 0,
@@ -90,6 +103,7 @@ impl Reporter {
             seen.is_new = true;
             seen.count += 1;
         });
+        has_entries
     }
 
     /// Reports what was read since the last call.

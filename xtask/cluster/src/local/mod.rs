@@ -14,7 +14,7 @@ pub(crate) use client::ABSENT_KEY;
 pub use client::{CliOutput, Client, Shell};
 pub use cluster::{LocalCluster, Settings};
 pub use forwarder::Forwarder;
-pub use frames::{ELECTION_MESSAGES, Message, MessageReport};
+pub use frames::{Message, MessageReport};
 pub use logs::{Echo, Journal};
 pub use node::{Node, NodeState};
 pub use poll::wait_for;

@@ -1,28 +1,30 @@
 //! Runs commands on a local cluster.
 
-use std::collections::BTreeMap;
+mod page_commands;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, TryRecvError};
+use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use serde_json::json;
 
 use super::command::{self, Command, NodeSelector};
-use super::feed::{Feed, Process};
+use super::feed::Feed;
 use super::leader_watch::LeaderWatch;
+use super::observed::Process;
+use super::page_command::PageCommand;
+use super::writer::Writer;
 use super::{print_event, print_line, short_path};
-use crate::local::{Client, LocalCluster, NodeState, wait_for};
+use crate::local::{CliOutput, Client, LocalCluster, NodeState, wait_for};
 
-/// How often to check whether a node has ended, or Ctrl-C was pressed.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often to check whether a node, a write or a command has ended, or Ctrl-C was pressed.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long `wait leader` waits.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit of `raft-cli` for the requests of a command.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether to continue after a command.
 #[derive(PartialEq, Eq)]
@@ -32,17 +34,24 @@ enum Next {
 }
 
 /// A request from the user or the page.
-#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Input {
-    /// A command.
+    /// A line of standard input.
     Line(String),
-    /// Write a key. The page can use no other command of `raft-cli`.
-    Write { key: String, value: String },
+    /// A command of the page, with its text.
+    Page(String, PageCommand),
 }
 
 pub(super) struct Session {
     pub(super) cluster: LocalCluster,
     pub(super) feed: Arc<Feed>,
+    /// The time limit of `raft-cli` for the requests of a command.
+    client_timeout: Duration,
+    /// None until the session is interactive.
+    inputs: Option<Receiver<Input>>,
+    /// The lines of standard input that wait for an earlier command.
+    lines: VecDeque<String>,
+    /// None without a page.
+    writer: Option<Writer>,
     /// Set by SIGINT, SIGTERM and SIGHUP.
     interrupted: Arc<AtomicBool>,
     /// Whether other commands run during `wait leader`.
@@ -56,10 +65,15 @@ impl Session {
         cluster: LocalCluster,
         interrupted: Arc<AtomicBool>,
         feed: Arc<Feed>,
+        client_timeout: Duration,
     ) -> Session {
         Session {
             cluster,
             feed,
+            client_timeout,
+            inputs: None,
+            lines: VecDeque::new(),
+            writer: None,
             interrupted,
             takes_commands_meanwhile: false,
             pending_leader: None,
@@ -87,8 +101,11 @@ impl Session {
     /// Checks that all nodes are members and respond, and that a write succeeds. Returns the
     /// leader.
     fn check_ready(&mut self) -> Result<u8> {
-        self.cluster.wait_ready(Duration::ZERO)?;
-        let client = self.cluster.client().with_timeout(CLIENT_TIMEOUT);
+        let written = self.impatient_client().acknowledged_write();
+        self.cluster.ensure_no_unexpected_exit()?;
+        written?;
+
+        let client = self.client();
         let members = client.members()?;
 
         for id in self.cluster.ids() {
@@ -127,69 +144,87 @@ impl Session {
         self.interrupted.load(Ordering::Relaxed)
     }
 
+    fn client(&self) -> Client {
+        self.cluster.client().with_timeout(self.client_timeout)
+    }
+
+    /// A client with a short time limit, for attempts that are repeated.
+    fn impatient_client(&self) -> Client {
+        self.cluster.client().with_timeout(self.client_timeout / 2)
+    }
+
+    /// Starts the client for the writes of the page.
+    pub(super) fn start_writer(&mut self) -> Result<()> {
+        self.writer = Some(Writer::start(&self.cluster.client())?);
+        Ok(())
+    }
+
     /// Runs commands until the user leaves. An error does not end the cluster.
-    pub(super) fn run_interactive(&mut self, inputs: &Receiver<Input>, leader: u8) -> Result<()> {
+    pub(super) fn run_interactive(&mut self, inputs: Receiver<Input>, leader: u8) -> Result<()> {
         let leaders = LeaderWatch::start(&self.cluster.client(), leader.into())?;
-        let writes = self.feed.start_writer(&self.cluster.client());
         self.takes_commands_meanwhile = io::stdin().is_terminal();
+        self.inputs = Some(inputs);
 
         while !self.is_interrupted() {
-            self.report_ended()?;
             self.report_leader();
-            self.update_feed()?;
-
             if let Some(leader) = leaders.next() {
+                let has_quorum = self.feed.picture().has_quorum();
                 print_event(&match leader {
                     Some(id) => format!("n{id} leads"),
-                    None if self.has_majority()? => "electing a leader".to_owned(),
+                    None if has_quorum => "electing a leader".to_owned(),
                     None => "no leader: a quorum of nodes must be up and connected".to_owned(),
                 });
             }
 
-            let line = match inputs.recv_timeout(POLL_INTERVAL) {
-                Ok(Input::Line(line)) => line,
-                Ok(Input::Write { key, value }) => {
-                    self.feed
-                        .add(json!({"write": "asked", "key": key, "value": value, "error": null}));
-                    // Without a majority, a write waits. Use another thread, because the next
-                    // command may restore the majority.
-                    writes.send((key, value))?;
-                    continue;
-                }
-                Err(_) => continue,
+            let Some(line) = self.lines.pop_front() else {
+                self.attend()?;
+                continue;
             };
-
             match self.execute(&line) {
                 Ok(Next::Continue) => {}
                 Ok(Next::Stop) => break,
-                Err(error) => {
-                    let error = format!("{error:#}");
-                    print_event(&format!("error: {error}"));
-                    self.feed.add(json!({"error": error}));
-                }
+                Err(error) => print_event(&format!("error: {error:#}")),
             }
+            self.update_feed()?;
         }
 
         Ok(())
     }
 
-    /// Whether a majority of the nodes runs and is connected.
-    fn has_majority(&mut self) -> Result<bool> {
-        let ids = self.cluster.ids();
-        let isolated = self.cluster.network().isolated();
+    /// Looks after the nodes and the page, and waits briefly for an input. A command that waits
+    /// calls this meanwhile.
+    fn attend(&mut self) -> Result<()> {
+        self.report_ended()?;
+        let Some(inputs) = &self.inputs else {
+            thread::sleep(POLL_INTERVAL);
+            return Ok(());
+        };
 
-        let mut connected = 0;
-        for id in &ids {
-            let is_running = self.cluster.node(*id)?.state() == NodeState::Running;
-            connected += usize::from(is_running && !isolated.contains(id));
+        match inputs.recv_timeout(POLL_INTERVAL) {
+            Ok(Input::Line(line)) => self.lines.push_back(line),
+            Ok(Input::Page(line, command)) => self.run_page_command(&line, command),
+            Err(_) => {}
         }
+        if let Some(writer) = &mut self.writer {
+            writer.advance(&self.feed, self.cluster.network());
+        }
+        self.update_feed()
+    }
 
-        let majority = ids.len() / 2 + 1;
-        Ok(connected >= majority)
+    /// Uses the client on another thread, and attends to the page until that is done.
+    fn with_client<T: Send>(&mut self, work: impl FnOnce(Client) -> Result<T> + Send) -> Result<T> {
+        let client = self.client();
+        thread::scope(|scope| {
+            let worker = scope.spawn(|| work(client));
+            while !worker.is_finished() {
+                self.attend()?;
+            }
+            worker.join().expect("the client does not panic")
+        })
     }
 
     /// Tells the page the state of the processes.
-    fn update_feed(&mut self) -> Result<()> {
+    pub(super) fn update_feed(&mut self) -> Result<()> {
         let isolated = self.cluster.network().isolated();
         let mut nodes = BTreeMap::new();
         for id in self.cluster.ids() {
@@ -201,7 +236,7 @@ impl Session {
             nodes.insert(id, process);
         }
 
-        self.feed.set_nodes(nodes);
+        self.feed.set_processes(nodes);
         Ok(())
     }
 
@@ -226,6 +261,7 @@ impl Session {
     /// Stops all nodes gracefully. A second Ctrl-C kills them. Returns the nodes that had to be
     /// killed.
     pub(super) fn stop(&mut self, within: Duration) -> Result<Vec<u8>> {
+        self.writer = None;
         self.interrupted.store(false, Ordering::Relaxed);
         let hurry = Arc::clone(&self.interrupted);
         self.cluster
@@ -263,8 +299,7 @@ impl Session {
             }
             Command::Isolate(which) => self.for_each_node(which, "isolated", LocalCluster::isolate),
             Command::Heal(None) => {
-                self.cluster.network().heal();
-                print_line("healed");
+                self.heal();
                 Ok(())
             }
             Command::Heal(Some(which)) => self.for_each_node(which, "healed", |all, id| {
@@ -277,13 +312,16 @@ impl Session {
             Command::Remove(which) => self.remove(which),
             Command::Transfer(which) => {
                 let id = self.resolve_node(which)?;
-                self.client(0, &words(&["leader", "move", &id.to_string()]))
+                self.run_cli(0, &["leader", "move", &id.to_string()])
             }
             Command::WaitLeader => self.wait_leader(),
             Command::Cli {
                 expected,
                 arguments,
-            } => self.client(expected, &arguments),
+            } => self.run_cli(
+                expected,
+                &Vec::from_iter(arguments.iter().map(String::as_str)),
+            ),
             Command::Help => {
                 print_line(command::HELP);
                 Ok(())
@@ -293,6 +331,15 @@ impl Session {
         outcome.map(|()| Next::Continue)
     }
 
+    /// Reconnects all nodes.
+    fn heal(&mut self) {
+        if let Some(writer) = &mut self.writer {
+            writer.cancel_isolations(self.cluster.network());
+        }
+        self.cluster.network().heal();
+        print_line("healed");
+    }
+
     /// Starts a node, and adds it to the cluster.
     fn add(&mut self) -> Result<()> {
         let id = self.cluster.add()?;
@@ -300,15 +347,13 @@ impl Session {
         print_event(&format!("n{id} starts at {address} and joins the cluster"));
 
         // The leader asks the new node for its identity. So wait until the node listens.
-        wait_for("the new node to listen", CLIENT_TIMEOUT, || {
+        let timeout = self.client_timeout;
+        wait_for("the new node to listen", timeout, || {
             let port = address.parse::<std::net::SocketAddr>()?;
-            Ok(std::net::TcpStream::connect_timeout(&port, CLIENT_TIMEOUT).map(drop)?)
+            Ok(std::net::TcpStream::connect_timeout(&port, timeout).map(drop)?)
         })?;
 
-        self.client(
-            0,
-            &words(&["member", "add", &id.to_string(), &address, "--voter"]),
-        )
+        self.run_cli(0, &["member", "add", &id.to_string(), &address, "--voter"])
     }
 
     /// Removes a node from the cluster, and stops it.
@@ -316,17 +361,17 @@ impl Session {
         let id = self.resolve_node(which)?;
         self.cluster.node(id)?;
 
-        self.client(0, &words(&["member", "remove", &id.to_string()]))?;
+        self.run_cli(0, &["member", "remove", &id.to_string()])?;
         self.cluster.remove(id)?;
         print_line(&format!("removed n{id}"));
         Ok(())
     }
 
     /// Resolves `which` to a single node.
-    fn resolve_node(&self, which: NodeSelector) -> Result<u8> {
+    fn resolve_node(&mut self, which: NodeSelector) -> Result<u8> {
         match which {
             NodeSelector::Node(id) => Ok(id),
-            NodeSelector::Leader => self.cluster.client().with_timeout(CLIENT_TIMEOUT).leader(),
+            NodeSelector::Leader => self.with_client(|client| client.leader()),
             NodeSelector::All => bail!("one node at a time"),
         }
     }
@@ -339,13 +384,7 @@ impl Session {
         mut what: impl FnMut(&mut LocalCluster, u8) -> Result<()>,
     ) -> Result<()> {
         let ids = match which {
-            NodeSelector::Node(id) => vec![id],
-            NodeSelector::Leader => vec![
-                self.cluster
-                    .client()
-                    .with_timeout(CLIENT_TIMEOUT)
-                    .leader()?,
-            ],
+            NodeSelector::Node(_) | NodeSelector::Leader => vec![self.resolve_node(which)?],
             NodeSelector::All => self.cluster.ids(),
         };
 
@@ -378,7 +417,7 @@ impl Session {
         );
 
         let within = LEADER_TIMEOUT.as_secs();
-        let outcome = seek_leader(self.cluster.client());
+        let outcome = seek_leader(self.impatient_client());
         if self.takes_commands_meanwhile {
             print_event(&format!(
                 "waiting for a leader, up to {within} s; you can still enter commands"
@@ -389,10 +428,10 @@ impl Session {
 
         print_event(&format!("waiting for a leader, up to {within} s"));
         loop {
-            match outcome.recv_timeout(POLL_INTERVAL) {
+            match outcome.try_recv() {
                 Ok(outcome) => return print_leader(outcome),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => {
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => {
                     bail!("internal error: the search for a leader stopped")
                 }
             }
@@ -400,7 +439,7 @@ impl Session {
             if self.is_interrupted() {
                 bail!("interrupted");
             }
-            self.report_ended()?;
+            self.attend()?;
         }
     }
 
@@ -424,12 +463,14 @@ impl Session {
         }
     }
 
-    fn client(&mut self, expected: i32, arguments: &[String]) -> Result<()> {
-        let output = self
-            .cluster
-            .client()
-            .with_timeout(CLIENT_TIMEOUT)
-            .run(arguments)?;
+    /// Runs `raft-cli` until it ends, or hangs.
+    fn cli_output(&mut self, arguments: &[&str]) -> Result<CliOutput> {
+        self.with_client(|client| client.run(arguments))
+    }
+
+    /// Runs `raft-cli`, prints its output, and checks its exit status.
+    fn run_cli(&mut self, expected: i32, arguments: &[&str]) -> Result<()> {
+        let output = self.cli_output(arguments)?;
 
         for line in output.stdout.lines() {
             print_line(line);
@@ -467,11 +508,7 @@ impl Session {
             print_line(&format!("n{id}  {endpoint}  {doing}{cut}"));
         }
 
-        let output = self
-            .cluster
-            .client()
-            .with_timeout(CLIENT_TIMEOUT)
-            .run(&["status"])?;
+        let output = self.cli_output(&["status"])?;
         print_line(output.stdout.trim_end());
         if !output.stderr.is_empty() {
             print_event(output.stderr.trim_end());
@@ -480,14 +517,9 @@ impl Session {
     }
 }
 
-fn words(words: &[&str]) -> Vec<String> {
-    words.iter().map(|word| (*word).to_owned()).collect()
-}
-
 /// Starts a thread that waits for a leader that acknowledges a write.
 fn seek_leader(client: Client) -> Receiver<Result<u8>> {
     let (sender, found) = mpsc::channel();
-    let client = client.with_timeout(Duration::from_secs(2));
 
     thread::spawn(move || {
         let what = "a leader that acknowledges a write";
