@@ -26,6 +26,9 @@ jobs:
       # The checkout belongs to a user outside of the container, which git refuses otherwise.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # Installs the tools that the tests need, and runs `cargo test` and `cargo xtask ci`.
       - run: .ci/run
 

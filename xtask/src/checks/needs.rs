@@ -19,7 +19,7 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 27] = [
+const NEEDS: [Need; 28] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
@@ -110,6 +110,11 @@ const NEEDS: [Need; 27] = [
         name: NETWORK_NAMESPACES,
         probe: "unshare --map-root-user --net ip link add one type veth peer name two",
         advice: "install the package iproute2, and allow network namespaces",
+    },
+    Need {
+        name: "npm",
+        probe: "command -v npm",
+        advice: "install Node.js 26 or later from https://nodejs.org",
     },
     Need {
         name: "openssl",

@@ -10,6 +10,7 @@ mod guarantee_evidence;
 pub(crate) mod links;
 mod no_std_build;
 mod references;
+mod scripts;
 mod standalone_builds;
 mod test_files;
 mod tidy;
@@ -38,7 +39,7 @@ pub struct Arguments {
     selection: Selection,
 }
 
-const PARTS: [Part; 24] = [
+const PARTS: [Part; 25] = [
     Part {
         name: "test",
         description: "`cargo test`: the quick tests, and those in the documentation",
@@ -73,6 +74,11 @@ const PARTS: [Part; 24] = [
         name: "clippy",
         description: "all crates, tests and examples have no warnings",
         run: clippy,
+    },
+    Part {
+        name: "scripts",
+        description: "the scripts of the demo and the web UI pass a linter and a type check",
+        run: scripts::check,
     },
     Part {
         name: "simulator",
@@ -177,7 +183,7 @@ const STAGES: [Stage; 4] = [
     },
     Stage {
         foreground: &["fmt", "tidy", "graph", "clippy", "build", "quick-start"],
-        background: &[&["simulator"]],
+        background: &[&["simulator"], &["scripts"]],
     },
     Stage {
         foreground: &["slow", "process", "replay"],
