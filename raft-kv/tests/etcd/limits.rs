@@ -237,32 +237,25 @@ async fn large_requests_wait_only_for_requests_of_the_same_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_request_ends_at_its_own_time_limit() {
-    let (mut nodes, grpc, mut bystander) = without_majority().await;
+    let (mut nodes, grpc, bystander) = without_majority().await;
     let put_with_long_timeout = bystander.spawn_put(&MINUTE_TIMEOUT_HEADER, 1);
 
     let error_of = async |put: JoinHandle<Result<PutResponse, String>>| {
         with_timeout(put).await.unwrap().unwrap_err()
     };
 
-    // Two short limits in a row end before the default one, unless the machine stalls.
-    for attempt in 1.. {
-        let usual = grpc.spawn_put(&[], 1);
-        bystander.status(&MINUTE_TIMEOUT_HEADER, 0).await.unwrap();
-        for _ in 0..2 {
-            let text = error_of(grpc.spawn_put(&[("grpc-timeout", "200m")], 1)).await;
-            assert_eq!(text, "context deadline exceeded");
-        }
-
-        let is_overtaken = !usual.is_finished();
-        // The error depends on whether node 1 still led when the put arrived.
-        let expected = ["etcdserver: request timed out", "etcdserver: no leader"];
-        let text = error_of(usual).await;
-        assert!(expected.contains(&text.as_str()), "{text}");
-        if is_overtaken {
-            break;
-        }
-        assert!(attempt < 4, "the short limit has no effect");
+    // With the default limit of 5 s, these puts would together outlast the one with a minute.
+    let usual = grpc.spawn_put(&[], 1);
+    for _ in 0..15 {
+        let text = error_of(grpc.spawn_put(&[("grpc-timeout", "200m")], 1)).await;
+        assert_eq!(text, "context deadline exceeded");
     }
+
+    // The error depends on whether node 1 still led when the put arrived.
+    let expected = ["etcdserver: request timed out", "etcdserver: no leader"];
+    let text = error_of(usual).await;
+    assert!(expected.contains(&text.as_str()), "{text}");
+    assert!(!put_with_long_timeout.is_finished());
 
     nodes.start_node(2).await;
     put_with_long_timeout.await.unwrap().unwrap();

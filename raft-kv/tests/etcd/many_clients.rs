@@ -154,24 +154,18 @@ async fn a_backlog_of_lease_renewals_does_not_close_the_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn ten_thousand_renewals_on_one_stream_get_responses_in_order() {
-    /// The renewals of a stream that a node works on at a time.
-    const WINDOW: usize = 2048;
     let cluster = Processes::multi_region(ROUND_TRIP_MAX).await;
 
     for node in cluster.leader_and_follower().await {
-        // A stall of the machine can delay the bystander, but not each time.
-        for attempt in 1.. {
-            let ahead = renewals_ahead_of_bystander(&cluster.address(node)).await;
-            if ahead <= 3 * WINDOW {
-                break;
-            }
-            assert!(attempt < 4, "the bystander waited for {ahead} renewals");
-        }
+        // The renewals need five round trips, and the bystander's needs one. The network between
+        // the nodes runs in this process, so it pauses if the test does.
+        let ahead = renewals_ahead_of_bystander(&cluster.address(node)).await;
+        assert!(ahead < 10_000, "the bystander waited for all renewals");
     }
 }
 
-/// Sends 10,000 renewals, and then one of a bystander. Checks all responses, and returns how many
-/// arrived while the bystander waited.
+/// Sends 10,000 renewals, and one of a bystander when they wait at the node. Checks all responses,
+/// and returns how many arrived before the bystander's.
 async fn renewals_ahead_of_bystander(address: &str) -> usize {
     let mut grpc = Grpc::connect(address).await;
     let mut bystander = Grpc::connect(address).await;
@@ -193,14 +187,15 @@ async fn renewals_ahead_of_bystander(address: &str) -> usize {
         for renewal in renewals {
             requests.send_data(frame(&renewal)).await.unwrap();
         }
-
-        let count_before = response_count.get();
+    };
+    let bystanding = async {
+        wait_until(async || response_count.get() > 0).await;
         let renewal = LeaseKeepAliveRequest { id: live };
         let mut stream = bystander.call(KEEP_ALIVE, &[], &renewal).await;
         assert!(stream.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
-        response_count.get() - count_before
+        response_count.get()
     };
-    let ((), ahead) = tokio::join!(with_timeout(receiving), sending);
+    let ((), (), ahead) = tokio::join!(with_timeout(receiving), sending, bystanding);
     ahead
 }
 

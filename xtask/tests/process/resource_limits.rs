@@ -174,16 +174,10 @@ fn leader_with_a_slow_disk_is_replaced_and_reported() {
     restart_with_slow_disk(&mut cluster, slow, 120);
     let mut shell = cluster.shell_with_long_timeout();
     let named = format!("node {slow} is much slower than most members: a sync takes");
+    let term = cluster.term();
+    cluster.cli(&["leader", "move", &slow.to_string()]);
+
     wait_for("another leader to name the slow node", WAIT_TIMEOUT, || {
-        // Try again if an ordinary election has ended the node's leadership before it has noticed
-        // its slow disk.
-        let log = cluster.node(slow)?.journal.lines();
-        let has_noticed = log.iter().any(|line| line.contains(&named));
-        if !has_noticed {
-            cluster
-                .client()
-                .run(&["leader", "move", &slow.to_string()])?;
-        }
         // Only writes show how fast the disks are.
         (0..10).for_each(|_| drop(put(&mut shell, "key", "value")));
         let leader = cluster.client().leader()?;
@@ -191,10 +185,13 @@ fn leader_with_a_slow_disk_is_replaced_and_reported() {
         anyhow::ensure!(leader != slow && row.to_string().contains(&named), "{row}");
         let sample = format!("raft_kv_slow_member_seconds{{member=\"{slow}\",cause=\"disk\"}} 0.");
         anyhow::ensure!(metrics(&cluster, leader).contains(&sample), "no {sample}");
-        anyhow::ensure!(has_noticed, "the slow node has not noticed it");
         Ok(())
     })
     .unwrap();
+
+    // One election has made the slow node the leader, and one has replaced it.
+    assert_eq!(cluster.term(), term + 2);
+    cluster.wait_for_log(slow, &named);
 }
 
 /// One of three disks is slow. The other two nodes acknowledge writes while it falls behind.
