@@ -88,7 +88,10 @@ impl Session {
             if self.is_interrupted() {
                 return Ok(None);
             }
-            match self.check_ready() {
+            // A short first attempt notices soon that a node has ended. On a busy machine, no write
+            // may ever fit into that time, so the attempts grow.
+            let timeout = begun.elapsed().max(self.client_timeout / 2);
+            match self.check_ready(timeout) {
                 Ok(leader) => return Ok(Some(leader)),
                 Err(error) if begun.elapsed() > within => return Err(error),
                 // Waiting does not help if a node has ended.
@@ -100,8 +103,8 @@ impl Session {
 
     /// Checks that all nodes are members and respond, and that a write succeeds. Returns the
     /// leader.
-    fn check_ready(&mut self) -> Result<u8> {
-        let written = self.impatient_client().acknowledged_write();
+    fn check_ready(&mut self, timeout: Duration) -> Result<u8> {
+        let written = self.client().with_timeout(timeout).acknowledged_write();
         self.cluster.ensure_no_unexpected_exit()?;
         written?;
 
@@ -146,11 +149,6 @@ impl Session {
 
     fn client(&self) -> Client {
         self.cluster.client().with_timeout(self.client_timeout)
-    }
-
-    /// A client with a short time limit, for attempts that are repeated.
-    fn impatient_client(&self) -> Client {
-        self.cluster.client().with_timeout(self.client_timeout / 2)
     }
 
     /// Starts the client for the writes of the page.
@@ -417,7 +415,7 @@ impl Session {
         );
 
         let within = LEADER_TIMEOUT.as_secs();
-        let outcome = seek_leader(self.impatient_client());
+        let outcome = seek_leader(self.client());
         if self.takes_commands_meanwhile {
             print_event(&format!(
                 "waiting for a leader, up to {within} s; you can still enter commands"
