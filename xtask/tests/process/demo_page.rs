@@ -185,8 +185,8 @@ fn an_idle_page_adds_no_entry_and_a_test_write_has_its_own_name() {
     // A status page would add a test write within this many updates.
     browser.evaluate("performance.clearResourceTimings()");
     browser.wait_until("performance.getEntriesByType('resource').length > 25");
-    // A busy machine may cause an election.
-    let last = format!("{FIRST_LOG}.findLast(entry => !entry.includes('a new leader'))");
+    // A busy machine may cause an election, and with it a retry.
+    let last = format!("{FIRST_LOG}.findLast(entry => !/a new leader|a retry/.test(entry))");
     let entry = browser.evaluate(&last).to_string();
     assert!(entry.contains("demo1"), "{entry}");
 
