@@ -100,9 +100,8 @@ fn wait_for_result(browser: &Browser, text: &str) {
 }
 
 fn open_exercise(browser: &Browser, number: usize) {
-    while browser.evaluate("document.querySelector('#exercise-title').textContent[9]")
-        != number.to_string()
-    {
+    let title = "document.querySelector('#exercise-title').textContent";
+    while browser.evaluate(&format!("{title}.startsWith('Exercise {number}')")) == false {
         browser.click("#exercise-next");
     }
 }
