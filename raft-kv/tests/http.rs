@@ -243,7 +243,7 @@ pub(crate) async fn wait_until(
     wait_for_some(async || {
         let address = address.to_owned();
         let response = spawn_blocking(move || get(&address, path)).await;
-        Some(response.unwrap()).filter(&wanted)
+        response.ok().filter(&wanted)
     })
     .await
 }

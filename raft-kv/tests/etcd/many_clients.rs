@@ -157,10 +157,13 @@ async fn ten_thousand_renewals_on_one_stream_get_responses_in_order() {
     let cluster = Processes::multi_region(ROUND_TRIP_MAX).await;
 
     for node in cluster.leader_and_follower().await {
-        // The renewals need five round trips, and the bystander's needs one. The network between
+        // The renewals need five round trips of 2,048, and the bystander's needs one. The network between
         // the nodes runs in this process, so it pauses if the test does.
         let ahead = renewals_ahead_of_bystander(&cluster.address(node)).await;
-        assert!(ahead < 10_000, "the bystander waited for all renewals");
+        assert!(
+            ahead <= 4 * 2048,
+            "the bystander waited for {ahead} renewals"
+        );
     }
 }
 

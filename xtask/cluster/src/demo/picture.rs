@@ -262,11 +262,12 @@ impl Picture {
             write.outcome = Some(outcome);
         }
 
-        let is_finished = |write: &Write| write.outcome.is_some();
-        if self.writes.iter().filter(|w| is_finished(w)).count() > FINISHED_WRITES_MAX
-            && let Some(oldest) = self.writes.iter().position(is_finished)
-        {
-            self.writes.remove(oldest);
+        // An exercise may still follow the newest write that has isolated the leader.
+        let followed = self.writes.iter().rposition(|write| write.isolates);
+        let is_done = |&at: &usize| self.writes[at].outcome.is_some() && Some(at) != followed;
+        let done: Vec<usize> = (0..self.writes.len()).filter(is_done).collect();
+        if done.len() > FINISHED_WRITES_MAX {
+            self.writes.remove(done[0]);
         }
     }
 

@@ -363,16 +363,16 @@ fn slow_checkpoints_reach_every_lease_in_turn() {
     let mut lessor = Lessor::new(Settings::default().long_ttl_ms);
     lessor.tick(Some(Term(1)), 0, &leases);
 
-    let mut first_ids = Vec::new();
+    let mut middle_ids = Vec::new();
     for _ in 0..3 {
         for _ in 0..10 {
             lessor.tick(Some(Term(1)), 100, &leases);
         }
         let checkpoint = lessor.next_checkpoint(&leases).unwrap();
-        first_ids.push(checkpoint.leases[1].0.div_ceil(1000));
+        middle_ids.push(checkpoint.leases[500].0.div_ceil(1000));
         lessor.on_checkpoint_applied(&checkpoint);
     }
-    assert_eq!(first_ids, [1, 2, 3]);
+    assert_eq!(middle_ids, [1, 2, 3]);
 }
 
 #[test]

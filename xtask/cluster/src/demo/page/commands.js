@@ -5,6 +5,8 @@ import { brokenNodes } from "./cluster.js";
 /** The secret in the page's address. Each run of the demo has another one. */
 export const token = location.hash.slice(1);
 const headers = { Authorization: `Bearer ${token}` };
+/** A suspended demo still accepts connections, but never responds. */
+const FEED_TIMEOUT_MS = 10_000;
 
 /**
  * Fetches the picture, with the messages after number `after`. Undefined if the demo of this
@@ -14,7 +16,7 @@ const headers = { Authorization: `Bearer ${token}` };
  */
 export async function fetchPicture(after) {
   try {
-    const response = await fetch(`feed?after=${after}`, { headers });
+    const response = await fetch(`feed?after=${after}`, { headers, signal: AbortSignal.timeout(FEED_TIMEOUT_MS) });
     return response.ok ? await response.json() : undefined;
   } catch {
     return undefined;

@@ -83,7 +83,7 @@ export const EXERCISES = [
       changes: start => [`${start.leader} stopped`],
       result(start, now) {
         const leader = newLeader(start, now);
-        return leader && `Node ${leader.id} asked for votes, and a majority agreed. Followers shorten their timers when the leader's connection closes. Each election begins a new term, with one leader at most. Term ${leader.term} has its own colour in the logs below.`;
+        return leader && `Node ${leader.id} asked for votes, and a majority agreed. Followers shorten their timers when the leader's connection closes, or a silent leader does not answer a new one. Each election begins a new term, with one leader at most. Term ${leader.term} has its own colour in the logs below.`;
       },
     }, {
       text: start => `Will node ${start.leader} lead again when it comes back?`,

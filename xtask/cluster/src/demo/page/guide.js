@@ -122,7 +122,7 @@ function currentOffer(now) {
     const text = progress.start ? retryText(progress.start, now) : "";
     return { text, button: next ? "Next exercise" : "First exercise", action: () => moveTo(beginningOf(next)) };
   }
-  if (!progress.start && brokenNodes(now).length) {
+  if (!progress.start && brokenNodes(now).some(node => now.voters.includes(node.id))) {
     return { text: "First, all nodes have to work.", button: "Repair everything", action: () => repair(now) };
   }
 

@@ -105,7 +105,7 @@ function drawRing(circle, { election_at: electionAt, election_timeout_ms: timeou
   const leftMs = Math.max(0, (electionAt ?? 0) - Date.now());
 
   // Each heartbeat sets the timer to a new random time, at least the election timeout. That is a
-  // full ring. If the connection to the leader closes, the node sets it to less.
+  // full ring. A node that presumes its leader dead sets it to less.
   if (electionAt && Math.abs(electionAt - circle.electionAt) > TIMER_TOLERANCE_MS) {
     circle.electionAt = electionAt;
     circle.fullRingMs = Math.max(timeout, leftMs);
