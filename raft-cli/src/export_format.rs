@@ -221,7 +221,8 @@ fn parse_failure(name: &str, error: &serde_json::Error) -> Failure {
     let reason = json_errors::describe(error);
     let failure = Failure::usage(format!("{name} is not valid: {reason}"));
     if error.is_syntax() {
-        return failure.hint("use the output of `export`, or a directory with a file for each key");
+        return failure.hint("use the output of `export`, `etcdctl get -w json` or `consul kv export`, or a directory \
+             with a file for each key");
     }
     failure
 }

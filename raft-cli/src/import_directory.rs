@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use bytes::Bytes;
 use ignore::{IncrementalIgnore, WalkBuilder};
@@ -153,10 +154,24 @@ impl FileSearch {
         }
 
         // Use only Git's rules. By default, the library also skips hidden files and reads `.ignore`.
-        let ignore_rules = WalkBuilder::new(root)
-            .require_git(top.is_some())
-            .hidden(false)
-            .ignore(false)
+        let mut rules = WalkBuilder::new(&root);
+        rules.require_git(top.is_some()).hidden(false).ignore(false);
+
+        let ignores_case = git_setting(&root, "--type=bool", "core.ignoreCase");
+        rules.ignore_case_insensitive(ignores_case.is_some_and(|value| value == "true"));
+        // The patterns of this file, and a relative path to it, start at the top of the checkout.
+        let top = root.ancestors().nth(top.unwrap_or(0)).unwrap_or(&root);
+        rules.current_dir(top);
+        if let Some(file) = git_setting(&root, "--type=path", "core.excludesFile") {
+            let file = top.join(file);
+            if file.exists()
+                && let Some(error) = rules.git_global(false).add_ignore(&file)
+            {
+                return Err(Failure::usage(format!("{}: {error}", file.display())));
+            }
+        }
+
+        let ignore_rules = rules
             .build_matchers()
             .pop()
             .expect("each root has a matcher");
@@ -203,6 +218,18 @@ impl FileSearch {
         }
         Ok(())
     }
+}
+
+/// Asks Git for a setting, because the library misses includes, quotes and a repository's own
+/// settings. None if it is not set, or if this machine has no Git.
+fn git_setting(directory: &Path, kind: &str, name: &str) -> Option<String> {
+    let mut git = Command::new("git");
+    git.arg("-C")
+        .arg(directory)
+        .args(["config", "--null", kind, "--get", name]);
+
+    let output = String::from_utf8(git.output().ok()?.stdout).ok()?;
+    output.strip_suffix('\0').map(str::to_owned)
 }
 
 /// Fails if a directory has a `.gitignore` that the library would silently skip.

@@ -109,6 +109,35 @@ fn import_skips_what_git_ignores() {
 }
 
 #[test]
+#[ignore = "needs git"]
+fn import_follows_the_settings_of_git() {
+    let env = TestEnv::new(1);
+    let checkout = directory_with([
+        (".git/HEAD", "ref: refs/heads/main"),
+        (".git/objects/none", ""),
+        (".git/refs/none", ""),
+        (".git/config", "[include]\npath = more"),
+        (
+            ".git/more",
+            "[core]\nignoreCase\nexcludesFile = \".git/my rules\"",
+        ),
+        (".git/my rules", "*.key\n/config/local"),
+        (".gitignore", "*.pem"),
+        ("config/B.PEM", "4711"),
+        ("config/db/tls.key", "4711"),
+        ("config/db/local", "x"),
+        ("config/local", "4711"),
+    ]);
+
+    let mut import = cli_command();
+    import.current_dir(checkout.path());
+    env.run_with_input(import.args(split_words("import config --prefix app/")), "")
+        .assert_exit_code(0);
+
+    env.run_cli(&["ls"]).assert_prints("app/db/local\n");
+}
+
+#[test]
 fn sync_fails_instead_of_deleting_the_key_of_an_ignored_file() {
     let env = TestEnv::new(1);
     let checkout = directory_with([(".git/HEAD", ""), ("build/a", "1"), ("build.txt", "1")]);

@@ -88,6 +88,8 @@ fn usage_errors_exit_with_2_and_print_only_to_stderr() {
     }
     let result = run_without_cluster(&["--endpoints", "nowhere", "get", "a"]);
     result.assert_stderr_starts_with("error: \"nowhere\" is not an endpoint");
+    let result = run_without_cluster(&["--endpoints", "http://u:secret@a:1", "get", "a"]);
+    result.assert_stderr_starts_with("error: \"***@a:1\" is not an endpoint");
 }
 
 #[test]

@@ -19,7 +19,7 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 28] = [
+const NEEDS: [Need; 29] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
@@ -75,6 +75,11 @@ const NEEDS: [Need; 28] = [
         name: "etcdctl",
         probe: "command -v etcdctl",
         advice: "install the package etcd-client",
+    },
+    Need {
+        name: "git",
+        probe: "command -v git",
+        advice: "install the package git",
     },
     Need {
         name: "go",

@@ -126,6 +126,15 @@ impl Options {
     }
 }
 
+/// Prepares an invalid address for an error message. It may come from a URL with a password.
+#[must_use]
+pub fn hide_credentials(address: &str) -> String {
+    match address.rsplit_once('@') {
+        Some((_, host)) => format!("***@{host}"),
+        None => address.to_owned(),
+    }
+}
+
 /// Why a client could not be created.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -136,7 +145,7 @@ pub enum ConnectError {
     /// An endpoint is not of the form `host:port`.
     #[error("{endpoint:?} is not an endpoint; use HOST:PORT, such as 127.0.0.1:7101 or [::1]:7101")]
     BadEndpoint {
-        /// The endpoint, as it was given.
+        /// The endpoint, as it was given, but without a password.
         endpoint: String,
     },
     /// The certificates cannot be used.
@@ -285,7 +294,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         };
         if let Some(endpoint) = endpoints.iter().find(|endpoint| !is_valid(endpoint)) {
             return Err(ConnectError::BadEndpoint {
-                endpoint: endpoint.clone(),
+                endpoint: hide_credentials(endpoint),
             });
         }
 

@@ -38,7 +38,7 @@ mod status_table;
 
 pub use admin::AdminError;
 pub use backup::{BackupFailure, BackupStream};
-pub use client::{Client, ConnectError, OpenedStream, Options, deadline_after};
+pub use client::{Client, ConnectError, OpenedStream, Options, deadline_after, hide_credentials};
 pub use connector::{HANDSHAKE_TIMEOUT, set_client_pings};
 pub use divergence::{DivergenceCheckError, DivergenceReport, convert_report_ids};
 pub use failure::{Cause, EndpointReport, EndpointState, Failure};

@@ -253,7 +253,10 @@ impl From<raft_log::OptionsError> for NodeConfigError {
 
 /// The text is not an address of the form `host:port`, or of the form that a transport needs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{address:?} is not an address; use {expected_form}")]
+#[error(
+    "{:?} is not an address; use {expected_form}",
+    raft_node_client::hide_credentials(address)
+)]
 pub struct AddressError {
     address: String,
     expected_form: &'static str,

@@ -463,9 +463,15 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text.trim().parse::<bytesize::ByteSize>() {
-            Ok(size) => Ok(Self(size.as_u64())),
-            Err(_) => Err(format!(
+        // The library rounds down and saturates, but 0 turns some limits off.
+        let is_zero = !text.contains(|digit| ('1'..='9').contains(&digit));
+        match text
+            .trim()
+            .parse()
+            .map(|size: bytesize::ByteSize| size.as_u64())
+        {
+            Ok(bytes) if (bytes > 0 || is_zero) && bytes < u64::MAX => Ok(Self(bytes)),
+            _ => Err(format!(
                 "{text:?} is not a size; use 4096, 64MiB, 1.5GiB or 10GB"
             )),
         }

@@ -1,11 +1,12 @@
 //! Opens the file of a backup, which may be a pipe or standard input.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
+use std::io::{self, IsTerminal, Read};
 use std::path::Path;
 
 use raft_log::{SnapshotReadError, SnapshotReader};
 
+use super::pipe::{CopyEnd, copy_backup};
 use super::{BackupError, etcdctl_padding, read_error, temp_file};
 use crate::system;
 use crate::wire::{self, SnapshotHead};
@@ -80,20 +81,34 @@ impl<'a> BackupInput<'a> {
             file: path.into(),
             what: format!("cannot copy it to {}: {error}", temp_file::NAME_IN_ERRORS),
         };
-        let mut copy = temp_file::create().map_err(copy_error)?;
-        let mut start = file.take(PIPE_START_BYTES);
-        if io::copy(&mut start, &mut copy).map_err(copy_error)? == 0 {
+        let mut start = Vec::new();
+        let read = (&file).take(PIPE_START_BYTES).read_to_end(&mut start);
+        if read.map_err(to_backup_error)? == 0 {
             return Err(BackupError::NoInput { file: path.into() });
         }
 
         // Leave the rest of another format unread. Its start is enough for `reader` to reject it.
-        let mut input = Self { path, file: copy };
-        if input.has_magic(BACKUP_MAGIC) {
-            // On Windows, reading the magic has moved the file's position.
-            input.file.seek(SeekFrom::End(0)).map_err(copy_error)?;
-            io::copy(&mut start.into_inner(), &mut input.file).map_err(copy_error)?;
+        let (offset, magic) = BACKUP_MAGIC;
+        let is_backup = start
+            .get(offset..)
+            .is_some_and(|rest| rest.starts_with(magic));
+        let rest = file.take(if is_backup { u64::MAX } else { 0 });
+        let copy = temp_file::create().map_err(copy_error)?;
+        let end = copy_backup(start.as_slice().chain(rest), &copy).map_err(copy_error)?;
+
+        let input = Self { path, file: copy };
+        match end {
+            CopyEnd::EndOfInput => Ok(input),
+            CopyEnd::CorruptBlock(offset) => Err(match input.reader() {
+                // A later format may have other blocks.
+                Err(newer @ BackupError::Newer(_)) => newer,
+                _ => BackupError::Corrupt {
+                    file: path.into(),
+                    offset,
+                    what: "the checksum of a block is wrong".into(),
+                },
+            }),
         }
-        Ok(input)
     }
 
     fn has_magic(&self, (offset, magic): (usize, &[u8])) -> bool {

@@ -9,6 +9,7 @@ mod encoded_state;
 mod error;
 mod etcdctl_padding;
 mod input;
+mod pipe;
 mod temp_file;
 mod writer;
 
