@@ -53,7 +53,7 @@ pub(super) fn copy_backup(from: impl Read, to: impl Write) -> io::Result<CopyEnd
 
 #[cfg(test)]
 mod tests {
-    use raft_log::SnapshotEncoder;
+    use raft_log::advanced::SnapshotEncoder;
 
     use super::*;
 
