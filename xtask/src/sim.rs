@@ -10,7 +10,7 @@ use crate::{cargo, git, mutants};
 
 /// The first seed of CI. A few coverage marks are so rare that not every range of seeds has them
 /// all.
-const CI_FIRST_SEED: u64 = 960_000_001;
+const CI_FIRST_SEED: u64 = 970_000_321;
 /// How many seeds CI runs.
 const CI_SEEDS: u64 = 160;
 /// How many seeds CI runs with a database.
