@@ -238,6 +238,17 @@ async fn without_a_majority_only_writes_are_rejected_until_an_operator_accepts_t
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
+async fn without_a_majority_a_new_leader_renews_leases() {
+    let (mut nodes, client, lease) = cluster_without_majority().await;
+
+    nodes.stop_all().await;
+    nodes.start_all(|config| config).await;
+
+    client.keep_alive(lease.id()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn removing_the_wrong_members_lets_writes_go_on() {
     let (nodes, client, _lease) = cluster_without_majority().await;
 

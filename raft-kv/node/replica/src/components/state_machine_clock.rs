@@ -7,8 +7,8 @@
 use raft_core::RoleName;
 
 use super::LocalNode;
-use crate::Backend;
 use crate::ticks::TICK;
+use crate::{Backend, Verdict};
 
 /// Passes elapsed time to the state machine, but only while the node accepts client requests.
 #[derive(Debug, Default)]
@@ -35,14 +35,17 @@ impl StateMachineClock {
         local: &mut LocalNode,
     ) {
         self.pending_ticks = self.pending_ticks.saturating_add(elapsed_ticks);
-        if !std::mem::take(&mut self.has_accepted_requests) {
+        let elapsed_ticks = if std::mem::take(&mut self.has_accepted_requests) {
+            // Cap the time at twice the longest sleep. A sleep always ends slightly late, so only a
+            // longer gap is a pause.
+            std::mem::take(&mut self.pending_ticks).min(2 * local.sleep_ticks_max())
+        } else if local.verdict == Some(Verdict::NoMajority) {
+            // No timer may fire, but renewals continue. They may need a command, or a new leader's
+            // first tick.
+            0
+        } else {
             return;
-        }
-
-        // Cap the time at twice the longest sleep. A sleep always ends slightly late, so only a
-        // longer gap is a pause.
-        let elapsed_ticks =
-            std::mem::take(&mut self.pending_ticks).min(2 * local.sleep_ticks_max());
+        };
         let elapsed_ms = elapsed_ticks.saturating_mul(TICK.as_millis() as u32);
 
         // Until a leader has applied an entry of its own term, its state may lack commands of
@@ -80,6 +83,18 @@ mod tests {
             backend.machine.ticks,
             [30, 100, 10].map(|ms| (Some(local.term()), ms))
         );
+    }
+
+    #[test]
+    fn state_machine_is_ticked_without_time_while_no_majority_agrees() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        local.verdict = Some(Verdict::NoMajority);
+        let mut backend = TickRecorder::backend();
+
+        StateMachineClock::default().tick(5, &mut backend, local);
+
+        assert_eq!(backend.machine.ticks, [(Some(local.term()), 0)]);
     }
 
     #[test]
