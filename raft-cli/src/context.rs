@@ -129,7 +129,7 @@ impl GlobalOptions {
                 let failure = Failure::usage(format!("{} needs TLS", endpoint.trim()));
                 return Err(failure.hint("add --tls-dir with ca.crt, tls.crt and tls.key"));
             }
-            *endpoint = host_and_port(endpoint).to_owned();
+            *endpoint = host_and_port(endpoint);
         }
         self.endpoints.retain(|endpoint| !endpoint.is_empty());
         Ok(())

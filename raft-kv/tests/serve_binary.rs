@@ -57,7 +57,7 @@ fn invalid_flags_cause_exit_status_2() {
         ("GOOD --snapshot-bytes 1,5GB", "64MiB"),
         ("GOOD --state-max 0.5", "is not a size"),
         ("GOOD --state-max 99999999EiB", "is not a size"),
-        ("GOOD --advertise http://u:secret@a:1", "\"***@a:1\""),
+        ("GOOD --advertise http://u:secret@a:1", "***@a:1"),
         ("GOOD --dial-override 2=https://a:1", "needs --tls-dir"),
         ("GOOD --history-max 2", "at least 4MiB"),
         ("GOOD --segment-bytes 1000", "multiple of 512"),

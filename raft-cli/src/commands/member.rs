@@ -259,7 +259,7 @@ fn parse_voters(list: &str) -> Result<Voters, &'static str> {
 fn parse_voter(text: &str) -> Result<(u64, String), &'static str> {
     let parsed = text.split_once('=').and_then(|(id, address)| {
         let id = id.trim().parse().ok().filter(|id| *id > 0)?;
-        Some((id, host_and_port(address).to_owned()))
+        Some((id, host_and_port(address)))
     });
     parsed.ok_or("use ID=HOST:PORT, with an id of at least 1")
 }

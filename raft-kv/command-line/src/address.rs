@@ -1,12 +1,19 @@
 //! Addresses and lists of them, as people write them in options and files.
 
 /// Returns the `HOST:PORT` of an address, which may be a URL such as `https://kv1:7101/`.
+///
+/// A URL with a user and a password stays invalid, but both are hidden, because errors quote it.
 #[must_use]
-pub fn host_and_port(address: &str) -> &str {
+pub fn host_and_port(address: &str) -> String {
     let address = address.trim();
-    strip_scheme(address, "http")
+    let address = strip_scheme(address, "http")
         .or_else(|| strip_scheme(address, "https"))
-        .map_or(address, |rest| rest.trim_end_matches('/'))
+        .map_or(address, |rest| rest.trim_end_matches('/'));
+
+    match address.rsplit_once('@') {
+        Some((_, host)) => format!("***:***@{host}"),
+        None => address.to_owned(),
+    }
 }
 
 /// Whether an address, or a list of addresses, has a URL that asks for TLS.

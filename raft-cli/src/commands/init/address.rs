@@ -44,8 +44,8 @@ impl FromStr for Address {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Address, Self::Err> {
-        let text = text.to_ascii_lowercase();
-        let text = host_and_port(&text);
+        let text = host_and_port(&text.to_ascii_lowercase());
+        let text = text.as_str();
 
         let (host, port) = match text.rsplit_once(':') {
             // The colons of an IPv6 address do not start a port.

@@ -432,10 +432,7 @@ impl FromStr for Addresses {
             let parse_error = || format!("{part:?} is not ID=HOST:PORT");
             let (id, address) = part.split_once('=').ok_or_else(parse_error)?;
             let id: u64 = id.trim().parse().map_err(|_| parse_error())?;
-            if addresses
-                .insert(id, host_and_port(address).to_owned())
-                .is_some()
-            {
+            if addresses.insert(id, host_and_port(address)).is_some() {
                 return Err(format!("node {id} is listed twice"));
             }
         }

@@ -193,12 +193,10 @@ fn server_config(flags: ServeFlags) -> Result<ServerConfig, Failure> {
     };
     // Without --listen, the node listens on its own address in --cluster.
     if let Some(listen) = flags.listen {
-        node.listen = host_and_port(&listen).into();
+        node.listen = host_and_port(&listen);
     }
     node.join = flags.join;
-    node.advertise = flags
-        .advertise
-        .map(|address| host_and_port(&address).into());
+    node.advertise = flags.advertise.map(|address| host_and_port(&address));
     node.http_hosts = hosts.map(str::to_owned).collect();
     node.dial_override = flags.dial_override.unwrap_or_default().0;
 
