@@ -1,4 +1,4 @@
-//! Measures loads with different operations and numbers of nodes, clients and keys.
+//! Measures loads with different operations and numbers of nodes and clients.
 //!
 //! Each turn starts with empty directories and writes every key once. Then each cell is measured
 //! on all sides, and the first side changes. While one side is measured, the processes of the
@@ -72,10 +72,6 @@ pub(crate) async fn measure(
             [3, 5, 7].map(|nodes| Shape { nodes, ..usual }).into(),
             &[64],
         ),
-        BenchmarkPart::Keys => {
-            let keys = [10_000, 100_000, 1_000_000];
-            (keys.map(|keys| Shape { keys, ..usual }).into(), &[64])
-        }
         _ => (vec![usual], &run.clients),
     };
     for shape in shapes {

@@ -6,7 +6,6 @@
 mod backend;
 mod clients;
 mod cluster;
-mod coordination;
 mod crowd;
 mod deletion;
 mod disk_writes;
@@ -55,7 +54,7 @@ async fn measure(run: &Run, part: BenchmarkPart, table: &mut Table) -> Result<()
             BenchmarkPart::Clients => return clients::measure(run, table).await,
             BenchmarkPart::Distance => return clients::measure_distances(run, table).await,
             BenchmarkPart::Locks => return clients::locks::measure(run, table).await,
-            BenchmarkPart::Load | BenchmarkPart::Nodes | BenchmarkPart::Keys => {
+            BenchmarkPart::Load | BenchmarkPart::Nodes => {
                 load_matrix::measure(run, part, turn, table).await?;
             }
             BenchmarkPart::Failover => failover::measure(run, turn, table).await?,
@@ -63,7 +62,6 @@ async fn measure(run: &Run, part: BenchmarkPart, table: &mut Table) -> Result<()
             BenchmarkPart::Restart => restart::measure(run, turn, table).await?,
             BenchmarkPart::Transfer => snapshot_transfer::measure(run, table).await?,
             BenchmarkPart::SlowNode => slow_node::measure(run, turn, table).await?,
-            BenchmarkPart::Coordination => coordination::measure(run, turn, table).await?,
             BenchmarkPart::DiskWrites => disk_writes::measure(run, turn, table).await?,
             BenchmarkPart::Deletion => deletion::measure(run, turn, table).await?,
         }

@@ -114,16 +114,12 @@ pub(crate) enum BenchmarkPart {
     Transfer,
     /// Puts with one slow node, compared with the healthy cluster; needs strace
     SlowNode,
-    /// 10,000 leases, and 10,000 watches: from sending a put to its last event; not for etcd
-    Coordination,
     /// The puts of one client while another one deletes all keys with one request
     Deletion,
     /// The bytes that reach the disk of one node for each byte that a client puts
     DiskWrites,
     /// 3, 5 and 7 nodes
     Nodes,
-    /// From 10,000 to 1,000,000 keys
-    Keys,
 }
 
 impl BenchmarkPart {

@@ -1,7 +1,6 @@
 //! A connection to a cluster of any side. The rest of the load generator is the same for all.
 
 mod etcd;
-mod watches;
 
 use std::time::Duration;
 
@@ -14,7 +13,6 @@ pub(crate) use self::etcd::Etcd;
 use self::etcd::proto::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
-pub(crate) use self::watches::Watch;
 use crate::load::{Connection, ObservedValue, RequestFailure, value};
 
 /// A connection to raft-kv or etcd. Clones share it, and can send requests at the same time.
