@@ -3,11 +3,8 @@ package main
 import (
 	"bufio"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"fmt"
 	"os"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -58,25 +55,4 @@ func readUntilServed(client *clientv3.Client) {
 		check(ctx.Err())
 		time.Sleep(failurePause)
 	}
-}
-
-// inParallel calls work for each number below count, with at most limit calls at the same time.
-func inParallel(count, limit int, work func(number int)) {
-	slots := make(chan struct{}, limit)
-	var running sync.WaitGroup
-	for number := range count {
-		slots <- struct{}{}
-		running.Go(func() {
-			work(number)
-			<-slots
-		})
-	}
-	running.Wait()
-}
-
-func tlsConfig(dir string) *tls.Config {
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(must(os.ReadFile(dir + "/ca.crt")))
-	own := must(tls.LoadX509KeyPair(dir+"/tls.crt", dir+"/tls.key"))
-	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{own}}
 }

@@ -1,4 +1,4 @@
-// The loads that read and write random keys, at all nodes. They expect that the keys exist.
+// The loads that write and read keys, at all nodes. Those that read expect that the keys exist.
 
 package main
 
@@ -17,11 +17,14 @@ const (
 	// The limits for a transaction that fills the cluster. etcd rejects much larger ones.
 	fillKeysMax  = 128
 	fillBytesMax = 512 << 10
+	// The number of these transactions at the same time.
+	fillsAtOnce = 8
 	// Values are cut from this many random bytes, so that nothing on the way can compress them.
 	randomBytes = 8 << 20
 )
 
 type keySpace struct {
+	nodes  []string
 	client *clientv3.Client
 	// The name of each key, and then the end of their range.
 	names  []string
@@ -29,15 +32,42 @@ type keySpace struct {
 }
 
 func newKeySpace(nodes []string) keySpace {
-	// A name has 16 bytes. Each size of values has its own keys.
+	// A name has 16 bytes after -prefix. Each size of values has its own keys.
 	names := make([]string, *keys+1)
 	for key := range names {
-		names[key] = fmt.Sprintf("%07d/%08d", *valueSize, key)
+		names[key] = fmt.Sprintf("%s%07d/%08d", *prefix, *valueSize, key)
 	}
 
 	random := make([]byte, randomBytes+*valueSize)
 	must(cryptorand.Read(random))
-	return keySpace{connect(nodes...), names, string(random)}
+
+	space := keySpace{nodes, connect(nodes...), names, string(random)}
+	space.awaitAllNodes()
+	return space
+}
+
+// awaitAllNodes reads through each node, which then has applied all earlier writes.
+func (s keySpace) awaitAllNodes() {
+	ctx, cancel := context.WithTimeout(context.Background(), setUpTimeout)
+	defer cancel()
+
+	// A new client has not connected to all nodes during the first round.
+	for range 2 * len(s.nodes) {
+		must(s.client.Get(ctx, s.names[*keys]))
+	}
+}
+
+func (s keySpace) expectNoKeys() {
+	left := must(s.client.Get(unlimited, *prefix, clientv3.WithPrefix(), clientv3.WithCountOnly()))
+	expect("the number of remaining keys", left.Count, 0)
+}
+
+// keysOfEachClient is the number of keys that a client gets if no two of them may share one.
+func keysOfEachClient() int {
+	if *keys < *clients {
+		log.Fatal("-keys must be at least -clients")
+	}
+	return *keys / *clients
 }
 
 func (s keySpace) randomName() string {
@@ -50,15 +80,39 @@ func (s keySpace) randomValue() string {
 }
 
 // fill writes every key once.
-func (s keySpace) fill(ctx context.Context) {
+func (s keySpace) fill() load {
+	return s.fillWith()
+}
+
+func (s keySpace) fillWith(options ...clientv3.OpOption) load {
 	step := max(1, min(fillKeysMax, fillBytesMax / *valueSize))
-	for names := range slices.Chunk(s.names[:*keys], step) {
-		var puts []clientv3.Op
-		for _, name := range names {
-			puts = append(puts, clientv3.OpPut(name, s.randomValue()))
-		}
-		must(s.client.Txn(ctx).Then(puts...).Commit())
-	}
+	batches := slices.Collect(slices.Chunk(s.names[:*keys], step))
+
+	return once(*keys, func() {
+		inParallel(len(batches), fillsAtOnce, func(batch int) {
+			var puts []clientv3.Op
+			for _, name := range batches[batch] {
+				puts = append(puts, clientv3.OpPut(name, s.randomValue(), options...))
+			}
+			must(s.client.Txn(unlimited).Then(puts...).Commit())
+		})
+	})
+}
+
+// putSeries makes -count puts, to one key after the other.
+func (s keySpace) putSeries() load {
+	return onceEach(*count, func(number int) {
+		must(s.client.Put(unlimited, s.names[number%*keys], s.randomValue()))
+	})
+}
+
+// deletion deletes all keys with one request, and waits until each node has applied it.
+func (s keySpace) deletion() load {
+	return once(1, func() {
+		deleted := must(s.client.Delete(unlimited, *prefix, clientv3.WithPrefix())).Deleted
+		expect("the number of deleted keys", deleted, int64(*keys))
+		s.awaitAllNodes()
+	})
 }
 
 // everyClient returns a load in which all clients do the same.
@@ -77,9 +131,10 @@ func (s keySpace) puts() load {
 func (s keySpace) gets() load {
 	return everyClient(func(ctx context.Context) error {
 		name := s.randomName()
-		found, err := s.client.Get(ctx, name)
-		if err == nil && (len(found.Kvs) != 1 || len(found.Kvs[0].Value) != *valueSize) {
-			log.Fatalf("the key %s is missing, or its value has the wrong size", name)
+		found, err := s.client.Get(ctx, name, clientv3.WithRev(*revision))
+		if err == nil {
+			expect("the number of keys in a response", len(found.Kvs), 1)
+			expectItem(found.Kvs[0], name, *valueSize)
 		}
 		return err
 	})
@@ -103,10 +158,7 @@ func (s keySpace) ranges() load {
 // updates are the transactions of Kubernetes: put a key if it is unchanged, and otherwise get it.
 // Each client has its own keys, so it knows their revisions.
 func (s keySpace) updates(ctx context.Context) load {
-	keysEach := *keys / *clients
-	if keysEach == 0 {
-		log.Fatal("-keys must be at least -clients")
-	}
+	keysEach := keysOfEachClient()
 	revisions := s.revisions(ctx)
 
 	var updates load

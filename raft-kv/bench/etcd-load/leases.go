@@ -1,5 +1,4 @@
-// The load of renewals: each client renews one lease at the leader. All of them share a stream, as
-// with KeepAlive of etcd's client.
+// The loads that renew leases at the leader, on streams that stay open.
 
 package main
 
@@ -18,10 +17,12 @@ const (
 	leasesAtOnce = 256
 )
 
+// renewals let each client renew one lease. All of them share a stream, as with KeepAlive of etcd's
+// client.
 func renewals(ctx context.Context, nodes []string) load {
 	client := connect(leader(ctx, nodes))
 	leases := make([]int64, *clients)
-	forEachClient(func(number int) {
+	inParallel(*clients, leasesAtOnce, func(number int) {
 		leases[number] = int64(must(client.Grant(ctx, leaseSeconds)).ID)
 	})
 	renewed := make(map[int64]chan struct{})
@@ -62,11 +63,26 @@ func renewals(ctx context.Context, nodes []string) load {
 	renewals.cleanUp = func() {
 		ctx, cancel := context.WithTimeout(context.Background(), setUpTimeout)
 		defer cancel()
-		forEachClient(func(number int) {
+		inParallel(*clients, leasesAtOnce, func(number int) {
 			must(client.Revoke(ctx, clientv3.LeaseID(leases[number])))
 		})
 	}
 	return renewals
+}
+
+// streamRenewals give each client a stream of its own. All of them renew the same lease.
+func (s keySpace) streamRenewals() load {
+	renewal := &pb.LeaseKeepAliveRequest{ID: int64(s.grant(longLeaseSeconds))}
+	service := pb.NewLeaseClient(connect(leader(unlimited, s.nodes)).ActiveConnection())
+	var streams []pb.Lease_LeaseKeepAliveClient
+	for range *clients {
+		streams = append(streams, must(service.LeaseKeepAlive(unlimited)))
+	}
+
+	return repeat(func(client int) {
+		check(streams[client].Send(renewal))
+		expect("the TTL after a renewal", must(streams[client].Recv()).TTL, longLeaseSeconds)
+	})
 }
 
 // leader returns the address of the node that leads.
@@ -82,17 +98,4 @@ func leader(ctx context.Context, nodes []string) string {
 	}
 	log.Fatal("none of the nodes is the leader")
 	return ""
-}
-
-// forEachClient calls a function with the number of each client, and waits for all calls.
-func forEachClient(work func(number int)) {
-	var workers sync.WaitGroup
-	for first := range leasesAtOnce {
-		workers.Go(func() {
-			for number := first; number < *clients; number += leasesAtOnce {
-				work(number)
-			}
-		})
-	}
-	workers.Wait()
 }

@@ -1,4 +1,4 @@
-// Contenders for one lock: of etcd's lock service, or of ZooKeeper.
+// Contenders for one lock: of etcd's lock service, of its Go client, or of ZooKeeper.
 
 package main
 
@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/go-zookeeper/zk"
+	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 )
 
@@ -82,6 +83,21 @@ func serviceContenders(node string) func(name string) contender {
 				return err
 			},
 			leave: func() { must(client.Revoke(ctx, lease)) },
+		}
+	}
+}
+
+// mutexContenders use the recipe of etcd's Go client at all nodes, each with a session of its own.
+func mutexContenders(nodes []string) func(name string) contender {
+	client := connect(nodes...)
+
+	return func(name string) contender {
+		session := must(concurrency.NewSession(client))
+		mutex := concurrency.NewMutex(session, name)
+		return contender{
+			lock:   func() error { return mutex.Lock(unlimited) },
+			unlock: func() error { return mutex.Unlock(unlimited) },
+			leave:  func() { check(session.Close()) },
 		}
 	}
 }

@@ -2,8 +2,8 @@
 // For locks, it also drives ZooKeeper.
 //
 // Each client sends its next request when it has the previous reply or, with -rate, when the
-// request is due. A failed request is counted. A wrong reply ends the process, because the results
-// of such a cluster are useless.
+// request is due. A failed request is counted, unless -whole is set. A wrong reply ends the
+// process, because the results of such a cluster are useless.
 package main
 
 import (
@@ -18,29 +18,40 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 )
 
 var (
 	endpoints = flag.String("endpoints", "127.0.0.1:2379", "addresses of the nodes, separated by commas")
 	pids      = flag.String("pids", "", "process ids of the nodes, separated by commas")
-	op        = flag.String("op", "put", "put, get, txn, range, watch, renew, lock or zookeeper-lock; fill writes all keys and crowd holds locks, and both measure nothing")
+	op        = flag.String("op", "put", "a load of operations.go, or crowd, which holds locks and measures nothing")
 	clients   = flag.Int("clients", 64, "number of requests at the same time; for watch, the number of watches")
 	rate      = flag.Float64("rate", 0, "requests per second of all clients; 0 for as many as possible")
 	keys      = flag.Int("keys", 20000, "number of keys")
 	valueSize = flag.Int("value-size", 256, "bytes of a value")
 	rangeKeys = flag.Int("range-keys", 500, "number of keys in a range")
 	hold      = flag.Duration("hold", 0, "time for which a contender holds the lock")
-	tlsDir    = flag.String("tls-dir", "", "for crowd, each client's directory of certificates, without its number at the end")
+	tlsDir    = flag.String("tls-dir", "", "directory of certificates; for crowd, each client's, without its number at the end")
 	warmUp    = flag.Duration("warm-up", time.Second, "time of load before the measurement")
 	duration  = flag.Duration("duration", 0, "time of the measurement; with 0, print \"measuring\" and go on until standard input ends")
+
+	whole       = flag.Bool("whole", false, "measure from the first request to the last reply, and end after any failure")
+	settle      = flag.Duration("settle", 0, "time after the last reply in which the servers' CPU time still counts")
+	prefix      = flag.String("prefix", "", "start of all keys")
+	revision    = flag.Int64("revision", 0, "past revision at which to read, or after which to watch")
+	count       = flag.Int("count", 1, "number of puts, leases, watches, roles or seconds, for the loads that need one")
+	first       = flag.Int("first", 0, "for add-roles, the number of the first new role")
+	user        = flag.String("user", "", "user to log in as")
+	connections = flag.Int("connections", 0, "for watch, the number of connections; 0 for one to each node")
+	reconnect   = flag.Bool("reconnect", false, "open a new connection for each HTTP request")
+	path        = flag.String("path", "/health", "for http, the path to get")
+	expected    = flag.String("expect", "", "for http and command, a text that the response must contain")
 )
 
 const (
 	requestTimeout = 10 * time.Second
 	setUpTimeout   = time.Minute
+	// Many requests have no time limit of their own, so a measurement of whole requests has this one.
+	processTimeout = 10 * time.Minute
 	// Without a pause, rejected requests would make a busy loop.
 	failurePause = 10 * time.Millisecond
 )
@@ -53,7 +64,11 @@ type load struct {
 	requests []request
 	// Whether the load records its operations itself, because they are not its requests.
 	recordsItself bool
-	// If set, it removes what would disturb the next load.
+	// If set, each request counts as that many operations.
+	operationsEach int
+	// Whether each client sends only one request, without a warm-up.
+	isOnce bool
+	// If set, it runs after the measurement, to check the outcome or to prepare for the next load.
 	cleanUp func()
 }
 
@@ -61,43 +76,36 @@ func main() {
 	log.SetFlags(0)
 	log.SetPrefix("etcd-load: ")
 	flag.Parse()
-	if min(*clients, *keys, *valueSize, *rangeKeys) < 1 {
-		log.Fatal("-clients, -keys, -value-size and -range-keys must be at least 1")
+	if min(*clients, *keys, *valueSize, *rangeKeys, *count) < 1 {
+		log.Fatal("-clients, -keys, -value-size, -range-keys and -count must be at least 1")
 	}
 
-	ctx, cancel := context.WithTimeout(context.Background(), setUpTimeout)
-	defer cancel()
 	nodes := strings.Split(*endpoints, ",")
-	results := new(recorder)
-
-	switch *op {
-	case "fill":
-		newKeySpace(nodes).fill(ctx)
-	case "crowd":
+	if *op == "crowd" {
 		crowd(nodes)
-	case "put":
-		measure(newKeySpace(nodes).puts(), results)
-	case "get":
-		measure(newKeySpace(nodes).gets(), results)
-	case "txn":
-		measure(newKeySpace(nodes).updates(ctx), results)
-	case "range":
-		measure(newKeySpace(nodes).ranges(), results)
-	case "watch":
-		measure(watches(nodes, results), results)
-	case "renew":
-		measure(renewals(ctx, nodes), results)
-	case "lock":
-		measure(contend(serviceContenders(nodes[0]), results), results)
-	case "zookeeper-lock":
-		measure(contend(zooKeeperContenders(nodes[0]), results), results)
-	default:
-		log.Fatalf("there is no operation %q; -help lists them", *op)
+		return
 	}
+
+	measure := measureWindow
+	if *whole {
+		measure = measureWhole
+		time.AfterFunc(processTimeout, func() { log.Fatalf("the load has not ended after %v", processTimeout) })
+	}
+
+	results := new(recorder)
+	load := newLoad(nodes, results)
+	if load.isOnce && !*whole {
+		log.Fatalf("-op %s cannot be repeated, so it needs -whole", *op)
+	}
+	before, after := measure(load, results)
+	if load.cleanUp != nil {
+		load.cleanUp()
+	}
+	check(json.NewEncoder(os.Stdout).Encode(results.report(before, after, max(1, load.operationsEach))))
 }
 
-// measure runs a load, and prints its results.
-func measure(load load, results *recorder) {
+// measureWindow runs a steady load, and returns the usage at the start and the end of a part of it.
+func measureWindow(load load, results *recorder) (before, after usage) {
 	var stop atomic.Bool
 	var running sync.WaitGroup
 	for number := range load.requests {
@@ -105,7 +113,7 @@ func measure(load load, results *recorder) {
 	}
 	time.Sleep(*warmUp)
 
-	before := currentUsage()
+	before = currentUsage()
 	results.measuring.Store(true)
 	if *duration > 0 {
 		time.Sleep(*duration)
@@ -115,14 +123,11 @@ func measure(load load, results *recorder) {
 		must(io.Copy(io.Discard, os.Stdin))
 	}
 	results.measuring.Store(false)
-	after := currentUsage()
+	after = currentUsage()
 
 	stop.Store(true)
 	running.Wait()
-	if load.cleanUp != nil {
-		load.cleanUp()
-	}
-	check(json.NewEncoder(os.Stdout).Encode(results.report(before, after)))
+	return before, after
 }
 
 func runClient(load load, number int, results *recorder, stop *atomic.Bool) {
@@ -161,22 +166,4 @@ func waitUntil(due time.Time) time.Time {
 	}
 	time.Sleep(wait)
 	return time.Now()
-}
-
-// connect returns a client with one connection to each node. It uses them in turn.
-func connect(nodes ...string) *clientv3.Client {
-	config := clientv3.Config{Endpoints: nodes, DialTimeout: requestTimeout, Logger: zap.NewNop()}
-	return must(clientv3.New(config))
-}
-
-// check ends the process after an error.
-func check(err error) {
-	if err != nil {
-		log.Fatal(err)
-	}
-}
-
-func must[T any](value T, err error) T {
-	check(err)
-	return value
 }

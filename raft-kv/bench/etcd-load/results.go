@@ -75,7 +75,7 @@ func (r *recorder) count() int {
 	return len(r.latencies)
 }
 
-func (r *recorder) report(before, after usage) report {
+func (r *recorder) report(before, after usage, operationsEach int) report {
 	r.mutex.Lock()
 	defer r.mutex.Unlock()
 	count := len(r.latencies)
@@ -84,16 +84,17 @@ func (r *recorder) report(before, after usage) report {
 	}
 	slices.Sort(r.latencies)
 
+	operations := float64(count * operationsEach)
 	elapsed := after.at.Sub(before.at)
 	servers := after.servers - before.servers
 	client := after.client - before.client
 	others := max(0, after.machine-before.machine-servers-client)
 	return report{
-		Rate:       float64(count) / elapsed.Seconds(),
+		Rate:       operations / elapsed.Seconds(),
 		P50:        r.latencies[count/2].Microseconds(),
 		P99:        r.latencies[count*99/100].Microseconds(),
-		ServerTime: float64(servers.Microseconds()) / float64(count),
-		ClientTime: float64(client.Microseconds()) / float64(count),
+		ServerTime: float64(servers.Microseconds()) / operations,
+		ClientTime: float64(client.Microseconds()) / operations,
 		OtherCores: others.Seconds() / elapsed.Seconds(),
 		Errors:     r.errors,
 		FirstError: r.firstError,

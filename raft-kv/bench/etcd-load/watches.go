@@ -4,6 +4,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	cryptorand "crypto/rand"
 	"encoding/binary"
@@ -25,7 +26,7 @@ func watches(nodes []string, results *recorder) load {
 	var missing atomic.Int64
 	allReceived := make(chan struct{}, 1)
 
-	receive := func(responses clientv3.WatchChan) {
+	listen := func(responses clientv3.WatchChan) {
 		for response := range responses {
 			check(response.Err())
 			for _, event := range response.Events {
@@ -38,14 +39,14 @@ func watches(nodes []string, results *recorder) load {
 		}
 	}
 
-	// The watches of a client share a stream, which stays on one node. So each node gets a client.
+	// The watches of a client share a stream, which stays on one node. So each client gets one node.
 	var watchers []*clientv3.Client
-	for _, node := range nodes {
-		watchers = append(watchers, connect(node))
+	for number := range cmp.Or(*connections, len(nodes)) {
+		watchers = append(watchers, connect(nodes[number%len(nodes)]))
 	}
 	for number := range *clients {
 		// This returns when the node has created the watch.
-		go receive(watchers[number%len(watchers)].Watch(context.Background(), key))
+		go listen(watchers[number%len(watchers)].Watch(context.Background(), key))
 	}
 
 	writer := connect(nodes...)

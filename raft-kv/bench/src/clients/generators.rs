@@ -41,7 +41,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes the keys that the loads of `etcd-load` read.
 pub(super) fn fill(run: &Run, cluster: &Cluster<'_>) -> Result<()> {
-    run_for_stdout(&mut etcd_load_command(run, cluster, "-op fill")).map(drop)
+    run_for_stdout(&mut etcd_load_command(run, cluster, "-op fill -whole")).map(drop)
 }
 
 /// Measures a load through etcd's API.
