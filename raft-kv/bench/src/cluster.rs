@@ -8,6 +8,8 @@ use std::os::unix::net as unix;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
 use raft_kv_client::access::ADMIN;
 use raft_kv_client::{Client, Options, raw};
 use tokio::net::UnixDatagram;
@@ -15,7 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xtask_cluster::cargo::Binaries;
 use xtask_cluster::local::{Echo, LocalCluster, Settings};
-use xtask_process::{free_ports, usage};
+use xtask_process::{free_port, free_ports, usage};
 use xtask_testing::http::Http;
 
 use crate::backend::{Backend, Etcd};
@@ -27,6 +29,8 @@ use crate::zookeeper;
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time limit for a node to receive a large state.
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time limit for a request of the load generator.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Above this size of values, etcd gets a larger quota than its default of 2 GiB, because it keeps
@@ -81,6 +85,8 @@ pub(crate) struct Cluster<'a> {
     run: &'a Run,
     side: Side,
     local: LocalCluster,
+    /// The number of nodes that bootstrap the cluster. Later ones join it.
+    initial_nodes: usize,
     /// The peer port of each node of etcd or ZooKeeper. Empty for raft-kv.
     peer_ports: Vec<PeerPort>,
     /// ZooKeeper has a third port for its elections.
@@ -141,6 +147,7 @@ impl Cluster<'_> {
             run,
             side,
             local,
+            initial_nodes: nodes,
             peer_ports: Vec::new(),
             election_ports: free_ports(if side == Side::ZooKeeper { nodes } else { 0 })?,
             has_tls,
@@ -154,7 +161,7 @@ impl Cluster<'_> {
             status_client: None,
         };
         if matches!(side, Side::Etcd | Side::ZooKeeper) {
-            cluster.open_peer_ports()?;
+            (0..nodes).try_for_each(|node| cluster.open_peer_port(node))?;
         } else {
             let options = cluster.options(STATUS_TIMEOUT);
             cluster.status_client = Some(Client::connect(cluster.endpoints(), options)?);
@@ -165,17 +172,15 @@ impl Cluster<'_> {
         Ok(cluster)
     }
 
-    fn open_peer_ports(&mut self) -> Result<()> {
-        for (id, port) in (1..).zip(free_ports(self.len())?) {
-            let listen = (Ipv4Addr::LOCALHOST, port).into();
-            let advertised = if self.run.has_distance() {
-                // All peers of an etcd use the same address, so the forwarder knows no sender.
-                self.local.network().open(id, id, listen)?
-            } else {
-                listen
-            };
-            self.peer_ports.push(PeerPort { listen, advertised });
-        }
+    fn open_peer_port(&mut self, node: usize) -> Result<()> {
+        let listen = (Ipv4Addr::LOCALHOST, free_port()?).into();
+        let advertised = if self.run.has_distance() {
+            // All peers of an etcd use the same address, so the forwarder knows no sender.
+            self.local.network().open(id(node), id(node), listen)?
+        } else {
+            listen
+        };
+        self.peer_ports.push(PeerPort { listen, advertised });
         Ok(())
     }
 
@@ -195,15 +200,25 @@ impl Cluster<'_> {
         self.start_all()
     }
 
-    /// Starts a new node of raft-kv, and adds it as a learner. Returns its number.
-    pub(crate) fn add_node(&mut self) -> Result<usize> {
+    /// Starts a new node, and adds it as a learner. Returns its number.
+    pub(crate) async fn add_node(&mut self) -> Result<usize> {
         let node = self.len();
         let members = self.local.client();
         self.local.insert(id(node))?;
-        self.start_node(node)?;
 
-        let added = members.run(&["member", "add", &id(node).to_string(), &self.endpoint(node)])?;
-        added.success().context("cannot add a node")?;
+        if self.side == Side::Etcd {
+            // etcd starts only if it is a member already.
+            self.open_peer_port(node)?;
+            let peer_url = format!("http://{}", self.peer_ports[node].advertised);
+            let member = Etcd::connect(self.endpoint(0), REQUEST_TIMEOUT).await?;
+            member.add_learner(peer_url).await?;
+            self.start_node(node)?;
+        } else {
+            self.start_node(node)?;
+            let added =
+                members.run(&["member", "add", &id(node).to_string(), &self.endpoint(node)])?;
+            added.success().context("cannot add a node")?;
+        }
         Ok(node)
     }
 
@@ -231,9 +246,7 @@ impl Cluster<'_> {
 
     /// Restarts a node as systemd does: sends SIGTERM, starts it, and waits for `READY=1`.
     pub(crate) async fn restart_gracefully(&mut self, node: usize) -> Result<()> {
-        let process = self.local.node(id(node))?;
-        process.ask_to_stop()?;
-        process.wait(READY_TIMEOUT)?;
+        self.stop(node)?;
 
         let name = format!("raft-kv-bench-{}", std::process::id());
         let socket = unix::UnixDatagram::bind_addr(&unix::SocketAddr::from_abstract_name(&name)?)?;
@@ -333,6 +346,10 @@ impl Cluster<'_> {
             format!("--initial-cluster={}", peers.join(",")),
         ];
 
+        if node >= self.initial_nodes {
+            arguments.push("--initial-cluster-state=existing".to_owned());
+        }
+
         let mut listen_urls = client_url;
         if let Some(tls_endpoint) = self.etcd_tls_endpoints().get(node) {
             listen_urls += &format!(",https://{tls_endpoint}");
@@ -407,8 +424,17 @@ impl Cluster<'_> {
         self.local.endpoints()
     }
 
+    /// Like [`endpoints`](Self::endpoints), but those with TLS if the cluster has it.
+    pub(crate) fn client_endpoints(&self) -> Vec<String> {
+        if self.side == Side::Etcd && self.has_tls {
+            self.etcd_tls_endpoints()
+        } else {
+            self.endpoints()
+        }
+    }
+
     /// The endpoints at which etcd serves TLS. Empty if it does not.
-    pub(crate) fn etcd_tls_endpoints(&self) -> Vec<String> {
+    fn etcd_tls_endpoints(&self) -> Vec<String> {
         let ports = self.etcd_tls_ports.iter().take(self.len());
         ports.map(|port| format!("127.0.0.1:{port}")).collect()
     }
@@ -489,6 +515,23 @@ impl Cluster<'_> {
         Ok(self.view(node).await?.applied)
     }
 
+    /// Waits until a node has applied the log up to an index.
+    pub(crate) async fn wait_until_applied(&self, node: usize, index: u64) -> Result<()> {
+        let begun = Instant::now();
+        while !self
+            .applied(node)
+            .await
+            .is_ok_and(|applied| applied >= index)
+        {
+            ensure!(
+                begun.elapsed() < CATCH_UP_TIMEOUT,
+                "a node does not catch up"
+            );
+            sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+
     /// How often all nodes have synced their logs.
     pub(crate) async fn syncs(&self) -> Result<f64> {
         let mut all = 0.0;
@@ -554,8 +597,14 @@ impl Cluster<'_> {
 
     /// The CPU time of all nodes together.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
-        let each = self.pids().into_iter().map(usage::cpu_time);
-        Ok(each.sum::<io::Result<Duration>>()?.as_secs_f64())
+        // The times in /proc have steps of 10 ms, which are too coarse for a short measurement.
+        let mut used = Duration::ZERO;
+        for pid in self.pids() {
+            let clock = clock_getcpuclockid(Pid::from_raw(pid.try_into()?));
+            let time = clock.and_then(|clock| clock.now());
+            used += Duration::from(time.with_context(|| format!("process {pid} has ended"))?);
+        }
+        Ok(used.as_secs_f64())
     }
 
     /// The average memory of a node.
@@ -603,6 +652,13 @@ impl Cluster<'_> {
     /// The process ids of the nodes that run.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.local.pids()
+    }
+
+    /// Stops a node (SIGTERM), and waits until it has ended.
+    pub(crate) fn stop(&mut self, node: usize) -> Result<()> {
+        let process = self.local.node(id(node))?;
+        process.ask_to_stop()?;
+        process.wait(READY_TIMEOUT).map(drop)
     }
 
     /// Kills a node (SIGKILL), and waits until it has ended.

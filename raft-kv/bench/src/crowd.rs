@@ -90,7 +90,9 @@ async fn add_holders_as_users(run: &Run, cluster: &Cluster<'_>) -> Result<()> {
         ..User::default()
     };
     for number in 0..run.holders {
-        access.users.insert(format!("holder-{number}"), user.clone());
+        access
+            .users
+            .insert(format!("holder-{number}"), user.clone());
     }
     admin.set_access(known.version, &access).await?;
     Ok(())
@@ -147,15 +149,11 @@ impl Crowd {
     /// Returns when each client holds its lock.
     async fn connect(run: &Run, cluster: &Cluster<'_>) -> Result<Crowd> {
         if cluster.side() == Side::Etcd || run.go_holders {
-            let endpoints = match cluster.side() {
-                Side::Etcd => cluster.etcd_tls_endpoints(),
-                _ => cluster.endpoints(),
-            };
             let mut command = Command::new(run.tool(Tool::EtcdLoad));
             command.args([
                 "-op=crowd".to_owned(),
                 format!("-clients={}", run.holders),
-                format!("-endpoints={}", endpoints.join(",")),
+                format!("-endpoints={}", cluster.client_endpoints().join(",")),
                 format!("-tls-dir={}", run.certificate("holder-").display()),
             ]);
             let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
@@ -189,8 +187,7 @@ impl Crowd {
     async fn read(&mut self) -> Result<()> {
         match self {
             Crowd::Rust(holders) => {
-                let read =
-                    |(client, _): &(Client, Lock)| client.get("none").send();
+                let read = |(client, _): &(Client, Lock)| client.get("none").send();
                 let reads: JoinSet<_> = holders.iter().map(read).collect();
                 for read in reads.join_all().await {
                     read?;

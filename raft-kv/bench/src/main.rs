@@ -1,7 +1,7 @@
 //! Compares whole clusters on this machine, under the same load, in turns: raft-kv with etcd, with
 //! an earlier build, or with and without TLS.
 //!
-//! It prints a table after each part, and does not judge it. `cargo xtask bench cluster` runs it.
+//! It prints a table after each part, and has no threshold. `cargo xtask bench cluster` runs it.
 
 mod backend;
 mod clients;
@@ -21,6 +21,7 @@ mod run;
 mod slow_node;
 mod snapshot_transfer;
 mod table;
+mod wide;
 mod zookeeper;
 
 use anyhow::{Context, Result};
@@ -50,10 +51,11 @@ async fn main() -> Result<()> {
 async fn measure(run: &Run, part: BenchmarkPart, table: &mut Table) -> Result<()> {
     for turn in 0..run.turns {
         match part {
-            // These parts reuse their clusters, so they loop over the turns themselves.
+            // These parts keep clusters or results between turns, so they loop themselves.
             BenchmarkPart::Clients => return clients::measure(run, table).await,
             BenchmarkPart::Distance => return clients::measure_distances(run, table).await,
             BenchmarkPart::Locks => return clients::locks::measure(run, table).await,
+            BenchmarkPart::Wide => return wide::measure(run, table).await,
             BenchmarkPart::Load | BenchmarkPart::Nodes => {
                 load_matrix::measure(run, part, turn, table).await?;
             }

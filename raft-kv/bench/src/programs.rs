@@ -28,6 +28,9 @@ pub(crate) struct Programs {
     /// Compare with this etcd [default: build etcd 3.7.4 with Go]
     #[arg(long, value_name = "PATH", env = "BENCH_ETCD")]
     etcd: Option<PathBuf>,
+    /// Use this etcdctl [default: build etcdctl 3.7.4 with Go]
+    #[arg(long, value_name = "PATH", env = "BENCH_ETCDCTL")]
+    etcdctl: Option<PathBuf>,
     /// Compare locks with this jar of ZooKeeper
     #[arg(long, value_name = "PATH", env = "BENCH_ZOOKEEPER")]
     #[arg(default_value = "/usr/share/java/zookeeper.jar")]
@@ -44,6 +47,7 @@ pub(crate) struct Programs {
 #[derive(Clone, Copy)]
 pub(crate) enum Tool {
     Etcd,
+    Etcdctl,
     EtcdLoad,
     Floor,
 }
@@ -53,6 +57,7 @@ impl Tool {
     fn name(self) -> &'static str {
         match self {
             Tool::Etcd => "etcd",
+            Tool::Etcdctl => "etcdctl",
             Tool::EtcdLoad => "etcd-load",
             Tool::Floor => "floor",
         }
@@ -63,6 +68,7 @@ impl Programs {
     fn named(&self, tool: Tool) -> Option<&PathBuf> {
         match tool {
             Tool::Etcd => self.etcd.as_ref(),
+            Tool::Etcdctl => self.etcdctl.as_ref(),
             Tool::EtcdLoad => self.etcd_load.as_ref(),
             Tool::Floor => self.floor.as_ref(),
         }
@@ -90,6 +96,7 @@ impl Programs {
         let output = std::path::absolute(self.path(tool, dir))?;
         let (mut command, hint) = match tool {
             Tool::Etcd => (go_build("go.etcd.io/etcd/server/v3", &output), GO_HINT),
+            Tool::Etcdctl => (go_build("go.etcd.io/etcd/etcdctl/v3", &output), GO_HINT),
             Tool::EtcdLoad => (go_build(".", &output), GO_HINT),
             Tool::Floor => (c_build("floor.c", &output), C_HINT),
         };

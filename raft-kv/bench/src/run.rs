@@ -13,6 +13,7 @@ use crate::cluster::Side;
 use crate::failover::Fault;
 use crate::load::Op;
 use crate::programs::{Programs, Tool, run_for_stdout};
+use crate::wide::WideOptions;
 use crate::zookeeper;
 
 const CLIENTS: &str = "Options of the part \"clients\"";
@@ -80,6 +81,8 @@ pub(crate) struct Run {
     pub(crate) go_holders: bool,
 
     #[command(flatten)]
+    pub(crate) wide: WideOptions,
+    #[command(flatten)]
     pub(crate) programs: Programs,
 }
 
@@ -87,7 +90,7 @@ pub(crate) struct Run {
 enum Against {
     /// etcd, with its default settings; for locks, ZooKeeper too
     Etcd,
-    /// raft-kv with TLS; not for the parts "clients", "distance", "locks" and "failover"
+    /// raft-kv with TLS; not for the parts "clients", "distance", "locks", "wide" and "failover"
     Tls,
     /// Nothing, except for --before
     None,
@@ -102,6 +105,8 @@ pub(crate) enum BenchmarkPart {
     Distance,
     /// Round trips and CPU time of locks, next to etcd and ZooKeeper
     Locks,
+    /// The wall time and the CPU time of each feature that raft-kv shares with etcd
+    Wide,
     /// Each operation with each number of clients
     Load,
     /// The longest time without an acknowledged write during each fault
@@ -220,10 +225,14 @@ impl Run {
             self.time >= Duration::from_millis(1),
             "--seconds must be at least 0.001"
         );
-        let uses_etcd_api = self.uses_go_client() || self.only.contains(&BenchmarkPart::Failover);
+        let is_wide = self.only.contains(&BenchmarkPart::Wide);
+        self.wide.check()?;
+        let uses_etcd_api =
+            self.uses_go_client() || is_wide || self.only.contains(&BenchmarkPart::Failover);
         ensure!(
             self.against != Against::Tls || !uses_etcd_api,
-            "the parts \"clients\", \"distance\", \"locks\" and \"failover\" do not use TLS\n\
+            "the parts \"clients\", \"distance\", \"locks\", \"wide\" and \"failover\" \
+             have no side with TLS\n\
              hint: choose other parts, such as `--only load`"
         );
 
@@ -247,16 +256,24 @@ impl Run {
             self.version(Side::ZooKeeper)?;
         }
         self.build_tools()?;
-        if self.against == Against::Tls || self.only.contains(&BenchmarkPart::Crowd) {
-            let holders = (0..self.holders).map(|number| format!(" holder-{number}"));
-            let clients = format!("client admin{}", holders.collect::<String>());
-            for owners in ["ca", "node 1 2 3 4 5 6 7", &clients] {
-                let mut command = Command::new(&self.programs.raft_cli);
-                command.arg("certs").args(owners.split(' '));
-                run_for_stdout(command.arg("--dir").arg(self.certificate("")))?;
-            }
+        if self.against == Against::Tls || is_wide || self.only.contains(&BenchmarkPart::Crowd) {
+            self.make_certificates()?;
         }
         Ok(lock)
+    }
+
+    fn make_certificates(&self) -> Result<()> {
+        let mut clients = "client admin".to_owned();
+        if self.only.contains(&BenchmarkPart::Crowd) {
+            clients.extend((0..self.holders).map(|number| format!(" holder-{number}")));
+        }
+
+        for owners in ["ca", "node 1 2 3 4 5 6 7", &clients] {
+            let mut command = Command::new(&self.programs.raft_cli);
+            command.arg("certs").args(owners.split(' '));
+            run_for_stdout(command.arg("--dir").arg(self.certificate("")))?;
+        }
+        Ok(())
     }
 
     fn build_tools(&self) -> Result<()> {
@@ -267,6 +284,9 @@ impl Run {
             && (self.go_holders || self.against == Against::Etcd)
         {
             tools.push(Tool::EtcdLoad);
+        }
+        if self.only.contains(&BenchmarkPart::Wide) {
+            tools.extend([Tool::EtcdLoad, Tool::Etcdctl]);
         }
         // Build etcd last, because that takes minutes, and other errors should appear first.
         if self.against == Against::Etcd {

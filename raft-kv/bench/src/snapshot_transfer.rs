@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, Side};
+use crate::cluster::{CATCH_UP_TIMEOUT, Cluster, Side};
 use crate::load::{KeySpace, Load, Op};
 use crate::load_matrix::{Shape, close, connections, errors};
 use crate::run::Run;
 use crate::table::{Sample, Table};
 
 const CLIENTS: u32 = 4;
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 const MIB: f64 = (1 << 20) as f64;
 const OLDEST_REVISION: &str = "raft_kv_history_oldest_revision";
 
@@ -41,7 +40,9 @@ async fn returning_node(run: &Run, cluster: &mut Cluster<'_>) -> Result<Sample> 
     let leader = cluster.wait_for_leader(CATCH_UP_TIMEOUT).await?;
     let follower = (leader + 1) % cluster.len();
     let backends = cluster.connect(1).await?;
-    wait_until_applied(cluster, follower, cluster.applied(leader).await?).await?;
+    cluster
+        .wait_until_applied(follower, cluster.applied(leader).await?)
+        .await?;
     cluster.kill(follower)?;
 
     let changed = Arc::new(KeySpace::new(run.keys / 100, run.value_size));
@@ -52,7 +53,9 @@ async fn returning_node(run: &Run, cluster: &mut Cluster<'_>) -> Result<Sample> 
 
     cluster.start_node(follower)?;
     let begun = Instant::now();
-    wait_until_applied(cluster, follower, cluster.applied(leader).await?).await?;
+    cluster
+        .wait_until_applied(follower, cluster.applied(leader).await?)
+        .await?;
     let oldest = cluster.metric(leader, OLDEST_REVISION).await?;
     while cluster.metric(follower, OLDEST_REVISION).await? > oldest {
         ensure!(
@@ -75,11 +78,11 @@ async fn new_node(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<KeySpace>) ->
     sleep(run.warm_up).await;
     let before = rate(&load, run.time).await;
 
-    let node = cluster.add_node()?;
+    let node = cluster.add_node().await?;
     let begun = Instant::now();
     let completed = load.completed_requests();
     // The node has applied nothing until it has installed the snapshot.
-    wait_until_applied(cluster, node, 1).await?;
+    cluster.wait_until_applied(node, 1).await?;
     let seconds = begun.elapsed().as_secs_f64();
     let meanwhile = (load.completed_requests() - completed) as f64 / seconds;
 
@@ -94,22 +97,6 @@ async fn new_node(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<KeySpace>) ->
         ("puts lost", (before - meanwhile) * seconds),
         errors(&counts)?,
     ])
-}
-
-async fn wait_until_applied(cluster: &Cluster<'_>, node: usize, index: u64) -> Result<()> {
-    let begun = Instant::now();
-    while !cluster
-        .applied(node)
-        .await
-        .is_ok_and(|applied| applied >= index)
-    {
-        ensure!(
-            begun.elapsed() < CATCH_UP_TIMEOUT,
-            "a node does not catch up"
-        );
-        sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
 }
 
 /// The operations per second during this time.

@@ -34,6 +34,8 @@ pub(crate) fn quantiles(latencies: &Histogram<u64>) -> Sample {
 pub(crate) struct Table {
     columns: Vec<&'static str>,
     cases: Vec<Case>,
+    /// A text below the table.
+    summary: Option<String>,
 }
 
 struct Case {
@@ -73,6 +75,24 @@ impl Table {
         let case = self.cases.iter().find(|case| case.name == name)?;
         let [_, median, _] = quartiles(case.values(side, column))?;
         Some(median)
+    }
+
+    /// The median of the ratios `side ÷ other` in a column, if both sides were measured.
+    pub(crate) fn median_ratio(
+        &self,
+        name: &str,
+        side: Side,
+        other: Side,
+        column: &str,
+    ) -> Option<f64> {
+        let case = self.cases.iter().find(|case| case.name == name)?;
+        let [_, median, _] = quartiles(case.ratios(side, other, column))?;
+        Some(median)
+    }
+
+    /// Sets the text below the table.
+    pub(crate) fn set_summary(&mut self, summary: String) {
+        self.summary = Some(summary);
     }
 
     fn write_row(
@@ -135,6 +155,10 @@ impl Display for Table {
                     self.write_row(out, "", &label, |column| case.ratios(side, other, column))?;
                 }
             }
+        }
+
+        if let Some(summary) = &self.summary {
+            write!(out, "\n{summary}")?;
         }
         Ok(())
     }

@@ -14,7 +14,10 @@ use prost::Message;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use self::proto::{MoveLeaderRequest, MoveLeaderResponse, StatusResponse};
+use self::proto::{
+    MemberAddRequest, MemberAddResponse, MoveLeaderRequest, MoveLeaderResponse, RangeRequest,
+    RangeResponse, StatusResponse,
+};
 
 #[allow(
     dead_code,
@@ -76,6 +79,42 @@ impl Etcd {
     pub(crate) async fn move_leader(&self, target_id: u64) -> Result<MoveLeaderResponse> {
         let request = MoveLeaderRequest { target_id };
         self.call("Maintenance/MoveLeader", request).await
+    }
+
+    /// Adds a learner that the other nodes reach at this URL.
+    pub(crate) async fn add_learner(&self, peer_url: String) -> Result<MemberAddResponse> {
+        let request = MemberAddRequest {
+            peer_ur_ls: vec![peer_url],
+            is_learner: true,
+        };
+        self.call("Cluster/MemberAdd", request).await
+    }
+
+    /// The current revision, from a linearizable read.
+    pub(crate) async fn revision(&self) -> Result<i64> {
+        let request = RangeRequest {
+            key: "none".into(),
+            ..Default::default()
+        };
+        let response: RangeResponse = self.call("KV/Range", request).await?;
+        Ok(response
+            .header
+            .context("the response has no header")?
+            .revision)
+    }
+
+    /// The number of keys that this node has. It does not ask the leader.
+    pub(crate) async fn count_local_keys(&self) -> Result<i64> {
+        // A range from and to a zero byte has all keys.
+        let request = RangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            serializable: true,
+            count_only: true,
+            ..Default::default()
+        };
+        let response: RangeResponse = self.call("KV/Range", request).await?;
+        Ok(response.count)
     }
 
     /// Calls a method, such as `KV/Put`.

@@ -19,7 +19,7 @@ use crate::table::Sample;
 pub(super) const RATE: &str = "operations/s";
 pub(super) const P50: &str = "p50 µs";
 pub(super) const P99: &str = "p99 µs";
-pub(super) const SERVER_CPU_TIME: &str = "servers' CPU µs/op";
+pub(crate) const SERVER_CPU_TIME: &str = "servers' CPU µs/op";
 const CLIENT_CPU_TIME: &str = "client's CPU µs/op";
 const OTHER_CORES: &str = "other cores";
 
@@ -78,11 +78,12 @@ pub(super) fn etcd_load_beside(
     Ok(sample)
 }
 
-fn etcd_load_command(run: &Run, cluster: &Cluster<'_>, options: &str) -> Command {
+/// Creates a command of `etcd-load` for all nodes. It has no duration yet.
+pub(crate) fn etcd_load_command(run: &Run, cluster: &Cluster<'_>, options: &str) -> Command {
     let ids: Vec<String> = cluster.pids().iter().map(u32::to_string).collect();
     let mut command = Command::new(run.tool(Tool::EtcdLoad));
     command.args([
-        format!("-endpoints={}", cluster.endpoints().join(",")),
+        format!("-endpoints={}", cluster.client_endpoints().join(",")),
         format!("-pids={}", ids.join(",")),
         format!("-warm-up={}ms", run.warm_up.as_millis()),
         format!("-keys={KEYS}"),
@@ -155,7 +156,8 @@ pub(super) fn floor(run: &Run, operation: &str) -> Result<Sample> {
     )?)
 }
 
-fn parse(line: &str) -> Result<Sample> {
+/// Parses the output of a load generator.
+pub(crate) fn parse(line: &str) -> Result<Sample> {
     let mut report = serde_json::from_str::<Value>(line)
         .with_context(|| format!("expected a line of JSON, but got {line:?}"))?;
 
@@ -173,7 +175,8 @@ fn parse(line: &str) -> Result<Sample> {
     Ok(FIELDS.into_iter().filter_map(cell).collect())
 }
 
-fn rate(sample: &Sample) -> Result<f64> {
+/// The operations per second in a sample.
+pub(crate) fn rate(sample: &Sample) -> Result<f64> {
     let cell = sample.iter().find(|(column, _)| *column == RATE);
     Ok(cell.context("the program has printed no rate")?.1)
 }

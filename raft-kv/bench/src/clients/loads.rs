@@ -7,7 +7,7 @@ use crate::load::Op;
 /// The number of keys with values of [`VALUE_BYTES`].
 pub(super) const KEYS: u32 = 20_000;
 pub(super) const VALUE_BYTES: usize = 256;
-pub(super) const LARGE_VALUE_BYTES: usize = 64 << 10;
+pub(crate) const LARGE_VALUE_BYTES: usize = 64 << 10;
 /// The options of `etcd-load` for the listing clients of [`Load::PutBesideLists`].
 pub(super) const LISTS: &str = "-op range -clients 32 -range-keys 2000";
 

@@ -6,7 +6,7 @@
 //! their background work from one load into the next.
 
 pub(crate) mod charts;
-mod generators;
+pub(crate) mod generators;
 mod loads;
 pub(crate) mod locks;
 mod svg;
@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-pub(crate) use self::loads::Load;
-use self::loads::{Generator, LARGE_VALUE_BYTES, LISTS};
+use self::loads::{Generator, LISTS};
+pub(crate) use self::loads::{LARGE_VALUE_BYTES, Load};
 use self::svg::Chart;
 use crate::backend::Etcd;
 use crate::cluster::{Cluster, Side};
