@@ -1,4 +1,4 @@
-//! Runs Go for the drivers in `xtask/go`.
+//! Runs Go for the drivers in `xtask/go`, and lints our Go code.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,20 +43,20 @@ pub(crate) fn download(folder: &Path, module: &str) -> Result<PathBuf> {
     path.with_context(|| format!("cannot download {module}: {report}"))
 }
 
-/// Checks a package of our module with `gofmt` and `go vet`.
-pub(crate) fn lint(package: &str, build_flags: &[&str]) -> Result<()> {
-    let folder = module().join(package);
+/// Checks the package in a folder with `gofmt` and `go vet`.
+pub(crate) fn lint(folder: &Path, build_flags: &[&str]) -> Result<()> {
     let output = Command::new("gofmt")
         .arg("-l")
-        .arg(&folder)
+        .arg(folder)
         .output()
         .context("cannot run `gofmt`; add Go's folder `bin` to the PATH")?;
     ensure!(
         output.status.success() && output.stdout.is_empty(),
-        "some Go files are not formatted; run `gofmt -w xtask/go`"
+        "some Go files are not formatted; run `gofmt -w {}`",
+        folder.display()
     );
 
-    let status = command(&folder, &["vet"]).args(build_flags).status()?;
+    let status = command(folder, &["vet"]).args(build_flags).status()?;
     ensure!(status.success(), "`go vet` has failed; see above");
     Ok(())
 }

@@ -39,6 +39,9 @@ pub struct Arguments {
     selection: Selection,
 }
 
+/// Selects the benchmark of whole clusters, which is not a member of the workspace.
+const CLUSTER_BENCHMARK: &str = "--manifest-path=raft-kv/bench/Cargo.toml";
+
 const PARTS: [Part; 25] = [
     Part {
         name: "test",
@@ -243,7 +246,8 @@ pub(crate) fn cargo_passes(arguments: &[&str], environment: &[(&str, &str)]) -> 
 }
 
 fn fmt() -> Result<()> {
-    cargo_passes(&["fmt", "--all", "--check"], &[])
+    cargo_passes(&["fmt", "--all", "--check"], &[])?;
+    cargo_passes(&["fmt", "--check", CLUSTER_BENCHMARK], &[])
 }
 
 /// Runs cargo, and fails if the compiler has printed a warning.
@@ -298,7 +302,14 @@ fn doc() -> Result<()> {
 /// Lints everything. `--all-targets` leaves out the process tests, as `cargo test` does.
 fn clippy() -> Result<()> {
     has_no_warnings(&["clippy", "--all-targets", "--keep-going"])?;
-    has_no_warnings(&["clippy", "--test", "process"])
+    has_no_warnings(&["clippy", "--test", "process"])?;
+    has_no_warnings(&[
+        "clippy",
+        "--locked",
+        "--all-targets",
+        "--target-dir=target",
+        CLUSTER_BENCHMARK,
+    ])
 }
 
 /// Checks that a package outside of the workspace compiles with its own lock file.

@@ -56,7 +56,7 @@ pub(super) fn run(server: &Path) -> Result<()> {
     let folder = empty_folder()?;
     let modfile = format!("-modfile={}", replace_test_server(&folder)?.display());
     println!("compiling Kubernetes' storage tests; the first time, this takes some minutes");
-    go::lint("kubernetes", &[&modfile])?;
+    go::lint(&go::module().join("kubernetes"), &[&modfile])?;
 
     let json = folder.join("events.json");
     println!("running them; {} shows the progress", json.display());

@@ -4,9 +4,9 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::cargo;
 use crate::checks::{all_pass, needs, run_to_success};
 use crate::ci::{cargo_passes, package_compiles};
+use crate::{cargo, go};
 
 /// Runs a check of cargo-deny, with the rules in `deny.toml`.
 pub(super) fn cargo_deny(check: &str) -> Result<()> {
@@ -15,14 +15,17 @@ pub(super) fn cargo_deny(check: &str) -> Result<()> {
     })
 }
 
+/// Checks the benchmarks, except the package `raft-kv/bench`, which `cargo xtask ci` lints.
 pub(super) fn benchmarks() -> Result<()> {
     all_pass([
         package_compiles("raft-log/bench/Cargo.toml", &[]),
         package_compiles("raft-core/bench/Cargo.toml", &[]),
-        package_compiles("raft-kv/bench/Cargo.toml", &[]),
         tool_passes("cc", "-fsyntax-only -Wall -Werror raft-kv/bench/floor.c"),
         needs::run_with("the build of etcd-load", "go", || {
-            tool_passes("go", "vet -C raft-kv/bench/etcd-load")
+            go::lint(
+                &cargo::workspace_root().join("raft-kv/bench/etcd-load"),
+                &[],
+            )
         }),
     ])
 }

@@ -92,7 +92,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 fn build_driver(folder: &Path) -> Result<PathBuf> {
     println!("compiling etcd's validation; the first time, this takes some minutes");
-    go::lint("robustness", &[])?;
+    go::lint(&go::module().join("robustness"), &[])?;
 
     let status = go::command(&go::module(), &["test", "./robustness"]).status()?;
     ensure!(status.success(), "a test of the driver failed; see above");
