@@ -133,6 +133,7 @@ fn failed_command_changes_no_file() {
         ("a a:7102 b", "a server runs only one"),
         ("a localhost", "cannot reach a node at 127.0.0.1:7101"),
         ("a root@b", "invalid host \"root@b\""),
+        ("a http://u:secret@b", "invalid host \"***:***@b\""),
         ("--node 4 a", "there is no certs/ca/ca.crt"),
     ] {
         operator.fails_without_change(&format!("raft-cli init {hosts}"), message);

@@ -11,8 +11,8 @@ pub fn host_and_port(address: &str) -> String {
         .map_or(address, |rest| rest.trim_end_matches('/'));
 
     match address.rsplit_once('@') {
-        Some((_, host)) => format!("***:***@{host}"),
-        None => address.to_owned(),
+        Some((credentials, host)) if credentials.contains(':') => format!("***:***@{host}"),
+        _ => address.to_owned(),
     }
 }
 

@@ -63,8 +63,9 @@ pub(crate) fn init(args: &InitArgs, output: &mut Output) -> Outcome {
     use crate::failure::Failure;
 
     let parse = |host: &String| {
+        let shown = raft_kv_command_line::address::host_and_port(host);
         host.parse()
-            .map_err(|reason| Failure::usage(format!("invalid host {host:?}: {reason}")))
+            .map_err(|reason| Failure::usage(format!("invalid host {shown:?}: {reason}")))
     };
     // A list may end with a comma.
     let hosts = match &args.hosts[..] {
