@@ -1,15 +1,15 @@
 //! The limits on disk space and memory in `docs/operations/capacity.md`. They hold however much is
 //! written, and however slow another node is.
 
+use std::time::Duration;
+
 use serde_json::Value;
 use xtask::local::{Shell, wait_for};
 use xtask_process::{hermetic_command, toolchain_command};
 use xtask_testing::http::Http;
 
 use crate::cluster_inspection::{LargeValue, put};
-use crate::harness::{
-    ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, binaries, started, started_with,
-};
+use crate::harness::{ELECTION_TIMEOUT, TestCluster, WAIT_TIMEOUT, binaries, started_with};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
