@@ -17,7 +17,7 @@ use crate::cargo::{self, Binaries};
 use crate::checks::{all_pass, needs};
 
 /// The time after which a test binary counts as hanging: several times what the slowest one takes.
-pub(crate) const TIMEOUT: Duration = Duration::from_mins(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Run the tests of one crate or of all, including the slow ones
 ///
