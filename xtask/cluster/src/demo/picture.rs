@@ -264,10 +264,16 @@ impl Picture {
 
         // An exercise may still follow the newest write that has isolated the leader.
         let followed = self.writes.iter().rposition(|write| write.isolates);
-        let is_done = |&at: &usize| self.writes[at].outcome.is_some() && Some(at) != followed;
-        let done: Vec<usize> = (0..self.writes.len()).filter(is_done).collect();
-        if done.len() > FINISHED_WRITES_MAX {
-            self.writes.remove(done[0]);
+        let mut finished = Vec::new();
+        for (at, write) in self.writes.iter().enumerate() {
+            if write.outcome.is_some() && Some(at) != followed {
+                finished.push(at);
+            }
+        }
+        if finished.len() > FINISHED_WRITES_MAX
+            && let Some(&oldest) = finished.first()
+        {
+            self.writes.remove(oldest);
         }
     }
 
