@@ -34,11 +34,15 @@ pub(super) struct Participant<'a> {
 
 impl<'a> Participant<'a> {
     pub(super) async fn start(run: &'a Run, side: Side, scenario: &'a Scenario) -> Result<Self> {
-        let cluster = match scenario.nodes {
+        // With large values, etcd gets a quota that holds the data of any scenario.
+        let mut cluster = match scenario.nodes {
             Nodes::One => Cluster::start(run, side, 1, LARGE_VALUE_BYTES).await?,
             Nodes::Three => Cluster::start(run, side, 3, LARGE_VALUE_BYTES).await?,
             Nodes::ThreeWithTls => Cluster::start_with_tls(run, side).await?,
         };
+        // Some rows use only the first node, and a request costs more at a follower.
+        cluster.move_leader(0).await?;
+
         Ok(Participant {
             run,
             scenario,
