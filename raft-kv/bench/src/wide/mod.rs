@@ -1,7 +1,7 @@
 //! Measures the wall time and the servers' CPU time of each feature that raft-kv shares with etcd.
 //!
 //! Many rows change the data, so each turn starts each scenario on new clusters. For each step, the
-//! sides take turns, and the first side changes. The other clusters are idle meanwhile.
+//! sides take turns, and the first side changes. Meanwhile the others get no requests.
 
 mod options;
 mod participant;

@@ -1,6 +1,6 @@
 //! The suite "api": the small requests of etcd's API, other than plain puts and gets.
 
-use super::Scale;
+use super::{REST, Scale};
 use crate::wide::scenario::{Action, Nodes, Scenario};
 
 pub(super) fn scenarios(scale: Scale) -> Vec<Scenario> {
@@ -18,6 +18,7 @@ pub(super) fn scenarios(scale: Scale) -> Vec<Scenario> {
 
 fn monitoring() -> Scenario {
     let mut api = Scenario::new("api", Nodes::Three, "");
+    api.prepare(REST);
     api.all([
         ("an idle second", "-op idle -count 5"),
         ("Status", "-op status"),
@@ -58,6 +59,7 @@ fn gateway(scale: Scale) -> Scenario {
         format!("put of {} bytes, 4 clients", scale.bytes(64 << 10)),
         format!("-op json-put -clients 4 {}", written(64 << 10)),
     );
+    api.prepare(REST);
 
     api.all([
         ("get, 1 client", "-op json-get"),
@@ -120,6 +122,7 @@ fn large_lease(scale: Scale) -> Scenario {
     );
 
     api.needed_row("fill, per key", "-op fill-lease");
+    api.prepare(REST);
     api.all([
         ("time to live", "-op time-to-live"),
         ("time to live with the keys", "-op time-to-live-keys"),
@@ -202,6 +205,7 @@ fn deletions(scale: Scale) -> Scenario {
     for keys in [scale.count(100), scale.count(100_000)] {
         let range = format!("-prefix {keys}/ -keys {keys}");
         api.prepare(format!("-op fill {range}"));
+        api.prepare(REST);
         api.row(
             format!("delete a prefix of {}", counted(keys, "key")),
             format!("-op delete {range}"),

@@ -1,10 +1,11 @@
 //! The suites "values", "keys", "big" and "join": one node with much data.
 
-use super::{Scale, shell};
+use super::{REST, Scale, shell};
 use crate::wide::scenario::{Action, Command, Nodes, Scenario, Stop};
 
-/// Lets a node finish the background work of earlier writes.
-const REST: &str = "-op idle -count 3";
+/// Charges a row for the work that its writes leave to the background. It also adds idle work, so
+/// it suits only rows that take seconds of CPU time.
+const SETTLE: &str = "-settle 1.5s";
 
 const RANDOM_GET: (&str, &str) = ("random get, 8 clients", "-op get -clients 8");
 const ALL_PAGES: (&str, &str) = ("all in pages of 10000", "-op all-pages -range-keys 10000");
@@ -18,7 +19,7 @@ pub(super) fn values(scale: Scale, usual_kib: u32) -> Scenario {
     let options = format!("-clients 16 -keys {keys} -value-size {bytes}");
     let mut values = Scenario::new(format!("values, {bytes} bytes"), Nodes::One, options);
 
-    values.needed_row("put", format!("-op put-series -count {puts} -settle 1.5s"));
+    values.needed_row("put", format!("-op put-series -count {puts} {SETTLE}"));
     values.row("get", "-op get");
     values
 }
@@ -64,6 +65,7 @@ fn add_replays(scenario: &mut Scenario, revisions: u32, keys: u32) {
     let history = format!("-prefix history/ -keys {keys} -count {revisions}");
     scenario.prepare(Action::MarkRevision("{history}"));
     scenario.prepare(format!("-op put-series -clients 250 {history}"));
+    scenario.prepare(REST);
 
     for (name, op) in [
         ("replay of", "replay"),
@@ -156,7 +158,7 @@ fn big_data(scale: Scale) -> (u32, u32) {
 pub(super) fn big(scale: Scale) -> Scenario {
     let (keys, bytes) = big_data(scale);
     let mut big = with_keys("big", keys, bytes);
-    big.needed_row("fill, per key", "-op fill");
+    big.needed_row("fill, per key", format!("-op fill {SETTLE}"));
     big.prepare(REST);
 
     for (signal, stop) in [("SIGKILL", Stop::Sigkill), ("SIGTERM", Stop::Sigterm)] {
@@ -172,6 +174,7 @@ pub(super) fn big(scale: Scale) -> Scenario {
     ]);
 
     overwrite_a_fifth(&mut big, keys);
+    big.prepare(REST);
     big.prepare(Action::MarkRevision("{now}"));
     let compact = Command::etcdctl("compact --physical {now}", "compacted revision");
     big.needed_row("etcdctl compact --physical", compact.once());

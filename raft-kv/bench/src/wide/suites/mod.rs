@@ -10,6 +10,10 @@ use clap::ValueEnum;
 
 use super::scenario::Scenario;
 
+/// Lets the nodes finish the background work of their start or of earlier writes. Otherwise the
+/// next row would pay for it.
+const REST: &str = "-op idle -count 3";
+
 /// A group of rows. Their names start with its name.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Suite {
