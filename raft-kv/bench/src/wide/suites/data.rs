@@ -163,7 +163,8 @@ pub(super) fn big(scale: Scale) -> Scenario {
 
     for (signal, stop) in [("SIGKILL", Stop::Sigkill), ("SIGTERM", Stop::Sigterm)] {
         let name = format!("start after {signal}, until a read");
-        big.row(name, Action::Restart { stop, keys });
+        // The later rows find other caches after a restart, so they need it.
+        big.needed_row(name, Action::Restart { stop, keys });
     }
     big.all([RANDOM_GET, ALL_PAGES]);
     big.all([short_list(keys)]);
