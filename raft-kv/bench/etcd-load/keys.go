@@ -42,6 +42,8 @@ func newKeySpace(nodes []string) keySpace {
 	must(cryptorand.Read(random))
 
 	space := keySpace{nodes, connect(nodes...), names, string(random)}
+	// A new client has not connected to all nodes during the first round.
+	space.awaitAllNodes()
 	space.awaitAllNodes()
 	return space
 }
@@ -51,8 +53,7 @@ func (s keySpace) awaitAllNodes() {
 	ctx, cancel := context.WithTimeout(context.Background(), setUpTimeout)
 	defer cancel()
 
-	// A new client has not connected to all nodes during the first round.
-	for range 2 * len(s.nodes) {
+	for range s.nodes {
 		must(s.client.Get(ctx, s.names[*keys]))
 	}
 }
