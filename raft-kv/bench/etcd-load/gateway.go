@@ -205,7 +205,9 @@ func (service jsonService) contenders(nodes []string) func(name string) contende
 		return contender{
 			lock: func() error {
 				request := object{"name": []byte(name), "lease": fmt.Sprint(lease)}
-				return json.Unmarshal(web.call(service.acquire, request), &response)
+				acquired := web.call(service.acquire, request)
+				expectText(acquired, `"`+service.field+`":`, 1)
+				return json.Unmarshal(acquired, &response)
 			},
 			unlock: func() error {
 				web.call(service.release, object{service.field: response[service.field]})
