@@ -1,6 +1,8 @@
 //! Describes errors in JSON input without the values that the input holds, which may be secrets.
 
-use raft_kv_api::escape_json;
+use raft_kv_api::{escape_json, shorten_quotation};
+
+const NAMES_CHARS_MAX: usize = 300;
 
 /// Says what is wrong, and at which line and column.
 pub(crate) fn describe(error: &serde_json::Error) -> String {
@@ -12,8 +14,16 @@ pub(crate) fn describe(error: &serde_json::Error) -> String {
         .zip(message.rsplit_once(", expected "))
         .map(|(kind, (_, expected))| format!("{kind}, expected {expected}"));
 
-    // The message may quote the name of a field, which must not control the terminal.
-    escape_json(without_value.unwrap_or(message))
+    let message = without_value.unwrap_or(message);
+    match message.rsplit_once(" at line ") {
+        Some((reason, position)) => format!("{} at line {position}", quote_names(reason)),
+        None => quote_names(&message),
+    }
+}
+
+/// Prepares a text with the names of fields, which must neither flood nor control the terminal.
+pub(crate) fn quote_names(text: &str) -> String {
+    escape_json(shorten_quotation(text, NAMES_CHARS_MAX))
 }
 
 #[cfg(test)]
@@ -28,5 +38,15 @@ mod tests {
             let expected = format!("invalid {kind}, expected u8 at line 1 column {column}");
             assert_eq!(describe(&error), expected);
         }
+    }
+
+    #[test]
+    fn a_long_name_is_cut_and_the_position_stays() {
+        let json = format!(r#"{{"{}":1}}"#, "x".repeat(100_000));
+        let error = serde_json::from_str::<std::time::Duration>(&json).unwrap_err();
+
+        let description = describe(&error);
+        assert!(description.len() < 2 * NAMES_CHARS_MAX, "{description}");
+        assert!(description.ends_with("x... at line 1 column 100003"));
     }
 }

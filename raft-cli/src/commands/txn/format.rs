@@ -8,7 +8,6 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use raft_kv_api::{
     Condition, Delete, Field, KeyRange, LeaseId, Put, Query, Relation, Step, Transaction,
-    escape_json,
 };
 use serde::{Deserialize, Deserializer};
 
@@ -25,8 +24,10 @@ pub(crate) fn parse(text: &[u8]) -> Result<Transaction, String> {
         if error.inner().is_data() {
             let reason = json_errors::describe(error.inner());
             match error.path().iter().next() {
-                // The path has the names of fields, which must not control the terminal.
-                Some(_) => format!("{}: {reason}", escape_json(error.path().to_string())),
+                Some(_) => format!(
+                    "{}: {reason}",
+                    json_errors::quote_names(&error.path().to_string())
+                ),
                 None => reason,
             }
         } else {

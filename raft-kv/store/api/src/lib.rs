@@ -53,7 +53,7 @@ pub use raft_node_protocol::{
     FileKind, Freshness, Header, LeaderHint, MemberAddresses, MemberStatus, NodeRole, NodeStatus,
     PAUSE_MS_MAX, Problem, ProblemKind, Protocol, QuotaUse, ScrubReport, SecuritySettings,
     SessionId, SessionReply, SettingValue, StoreCounts, bytes_text, counted, days_until, escape,
-    escape_json, expires_in, host_of, release, state_percent, unescape,
+    escape_json, expires_in, host_of, release, shorten_quotation, state_percent, unescape,
 };
 pub use range_set::RangeSet;
 pub use status::KvStatus;
