@@ -1,11 +1,13 @@
 //! The gRPC errors of the etcd API, and conversions from the errors of the client library. etcd's
-//! clients compare codes and texts, so both match etcd's.
+//! clients compare codes and texts, so both match etcd's. A limit that etcd lacks is named after
+//! etcd's text for the nearest limit.
 
 use std::borrow::Cow;
 
 use hyper::StatusCode;
 use raft_kv_api::{
     Advisor, AlarmKind, KvError, ProblemKind, Rejection, RequestError, RevisionError,
+    VALUE_BYTES_MAX,
 };
 use raft_kv_client::{
     AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
@@ -117,9 +119,12 @@ statuses! {
     VALUE_PROVIDED = InvalidArgument "etcdserver: value is provided";
     LEASE_PROVIDED = InvalidArgument "etcdserver: lease is provided";
     TOO_MANY_OPERATIONS = InvalidArgument "etcdserver: too many operations in txn request";
+    TOO_MANY_NESTED_OPERATIONS = InvalidArgument "etcdserver: too many operations in txn request: at most 4,096 are allowed, with the nested ones";
+    NESTED_TOO_DEEPLY = InvalidArgument "etcdserver: too many operations in txn request: at most 8 levels of nesting are allowed";
     DUPLICATE_KEY = InvalidArgument "etcdserver: duplicate key given in txn request";
     INVALID_SORT = InvalidArgument "etcdserver: invalid sort option";
     REQUEST_TOO_LARGE = InvalidArgument "etcdserver: request is too large";
+    STREAM_MESSAGE_TOO_LARGE = InvalidArgument "etcdserver: request is too large: a message of a stream has at most 64 KiB";
     NO_SUCH_LEASE = NotFound "etcdserver: requested lease not found";
     NO_SPACE = ResourceExhausted "etcdserver: mvcc: database space exceeded";
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
@@ -213,6 +218,9 @@ fn not_applied_status(failure: Failure) -> Status {
 impl From<RequestError> for Status {
     fn from(error: RequestError) -> Self {
         match error {
+            RequestError::TooLarge { max, .. } if max < VALUE_BYTES_MAX as u64 => {
+                Self::invalid_argument(format_args!("{}: {error}", REQUEST_TOO_LARGE.text))
+            }
             RequestError::TooLarge { .. } => REQUEST_TOO_LARGE,
             RequestError::StateFull | RequestError::DiskFull => NO_SPACE,
             // Use our own text for a used-up share: etcd's would suggest compacting, which does not

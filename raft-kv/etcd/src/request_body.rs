@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::authentication::UserContext;
 use crate::error::{
     COMPRESSION_UNSUPPORTED, MESSAGE_NOT_ALONE, MESSAGE_TRUNCATED, REQUEST_TOO_LARGE, STOPPING,
-    STREAM_OVERLOADED, Status, TIMED_OUT, TOO_MANY_REQUESTS,
+    STREAM_MESSAGE_TOO_LARGE, STREAM_OVERLOADED, Status, TIMED_OUT, TOO_MANY_REQUESTS,
 };
 use crate::response_body::{GRPC_PREFIX_BYTES, SMALL_MESSAGE_BYTES_MAX, WireFormat};
 use crate::{discard_body, json_gateway};
@@ -177,11 +177,15 @@ impl RequestReader {
         let mut deadline = Instant::now() + RECEIVE_TIMEOUT;
         loop {
             let message = match &self.format {
-                WireFormat::Grpc => take_grpc_message(&mut self.buffer, STREAM_MESSAGE_BYTES_MAX)?,
+                WireFormat::Grpc => take_grpc_message(
+                    &mut self.buffer,
+                    STREAM_MESSAGE_BYTES_MAX,
+                    STREAM_MESSAGE_TOO_LARGE,
+                )?,
                 WireFormat::Json(method) => {
                     match json_gateway::first_document_end(&self.buffer, self.is_ended)? {
                         Some(end) if end > STREAM_MESSAGE_BYTES_MAX => {
-                            return Err(REQUEST_TOO_LARGE);
+                            return Err(STREAM_MESSAGE_TOO_LARGE);
                         }
                         Some(end) => {
                             let document = self.buffer.split_to(end);
@@ -219,7 +223,7 @@ impl RequestReader {
             }
             // Check the size of the incomplete message, which is all that the buffer holds now.
             if self.buffer.len() > STREAM_MESSAGE_BYTES_MAX {
-                return Err(REQUEST_TOO_LARGE);
+                return Err(STREAM_MESSAGE_TOO_LARGE);
             }
 
             if is_idle {
@@ -371,7 +375,7 @@ impl RequestReader {
 
 /// Removes the gRPC message from the complete body of a unary request, which must have exactly one.
 fn take_only_grpc_message(received: &mut BytesMut) -> Result<Bytes, Status> {
-    match take_grpc_message(received, REQUEST_BYTES_MAX)? {
+    match take_grpc_message(received, REQUEST_BYTES_MAX, REQUEST_TOO_LARGE)? {
         Some(message) if received.is_empty() => Ok(message),
         Some(_) => Err(MESSAGE_NOT_ALONE),
         None => Err(MESSAGE_TRUNCATED),
@@ -379,7 +383,11 @@ fn take_only_grpc_message(received: &mut BytesMut) -> Result<Bytes, Status> {
 }
 
 /// Removes the first gRPC message from the buffer, if it has arrived completely.
-fn take_grpc_message(received: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
+fn take_grpc_message(
+    received: &mut BytesMut,
+    bytes_max: usize,
+    too_large: Status,
+) -> Result<Option<Bytes>, Status> {
     // A gRPC message begins with a compression flag and its length (gRPC over HTTP/2).
     let Some((&[is_compressed, a, b, c, d], rest)) = received.split_first_chunk() else {
         return Ok(None);
@@ -391,7 +399,7 @@ fn take_grpc_message(received: &mut BytesMut, bytes_max: usize) -> Result<Option
 
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if length > bytes_max {
-        return Err(REQUEST_TOO_LARGE);
+        return Err(too_large);
     }
     if rest.len() < length {
         return Ok(None);

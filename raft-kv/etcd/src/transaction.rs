@@ -15,8 +15,8 @@ use raft_kv_client::{WriteError, WriteRejection};
 
 use crate::Call;
 use crate::error::{
-    APPLIED_WITHOUT_READS, DUPLICATE_KEY, KEY_NOT_FOUND, READ_TOO_LARGE, Status,
-    TOO_MANY_OPERATIONS, TOO_MANY_REQUESTS, UNEXPECTED_REPLY,
+    APPLIED_WITHOUT_READS, DUPLICATE_KEY, KEY_NOT_FOUND, NESTED_TOO_DEEPLY, READ_TOO_LARGE, Status,
+    TOO_MANY_NESTED_OPERATIONS, TOO_MANY_OPERATIONS, TOO_MANY_REQUESTS, UNEXPECTED_REPLY,
 };
 use crate::in_memory_results::{ResultSize, read_whole_result};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -47,7 +47,7 @@ pub(crate) fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
         while let Some((_, mut operation)) = take_protobuf_field(&mut transaction) {
             operation_count += 1;
             if operation_count > TOTAL_OPERATIONS_MAX {
-                return Err(TOO_MANY_OPERATIONS);
+                return Err(TOO_MANY_NESTED_OPERATIONS);
             }
             while let Some((field, nested)) = take_protobuf_field(&mut operation) {
                 // Field 4 of a step is `request_txn`. In a comparison, field 4 is a number.
@@ -255,7 +255,7 @@ fn to_store_transaction(
         return Err(TOO_MANY_OPERATIONS);
     };
     if depth > NESTING_DEPTH_MAX {
-        return Err(TOO_MANY_OPERATIONS);
+        return Err(NESTED_TOO_DEEPLY);
     }
 
     let mut conditions = Vec::new();
@@ -590,7 +590,10 @@ mod tests {
                 Ok(())
             );
             let too_many = field.repeat(TOTAL_OPERATIONS_MAX + 1);
-            assert_eq!(check_operation_count(&too_many), Err(TOO_MANY_OPERATIONS));
+            assert_eq!(
+                check_operation_count(&too_many),
+                Err(TOO_MANY_NESTED_OPERATIONS)
+            );
             // The same elements also count inside a nested transaction.
             let mut nested = Vec::new();
             for tag in [4, 3] {
@@ -600,7 +603,10 @@ mod tests {
                 outer.extend_from_slice(inner);
                 nested = outer;
             }
-            assert_eq!(check_operation_count(&nested), Err(TOO_MANY_OPERATIONS));
+            assert_eq!(
+                check_operation_count(&nested),
+                Err(TOO_MANY_NESTED_OPERATIONS)
+            );
         }
     }
 }

@@ -207,6 +207,34 @@ async fn hostile_requests_are_rejected() {
     });
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_names_a_limit_that_etcd_lacks() {
+    let (_nodes, etcd) = single_node().await;
+    let nest = |inner, _| json!({ "success": [{ "request_txn": inner }] });
+    let wide = json!({ "request_txn": { "success": vec![json!({ "request_txn": {} }); 64] } });
+    let cases = [
+        (
+            "kv/put",
+            key(&"k".repeat(5000)),
+            "the key is 5000 bytes; at most 4096",
+        ),
+        ("kv/txn", (0..10).fold(json!({}), nest), "at most 8 levels"),
+        (
+            "kv/txn",
+            json!({ "success": vec![wide; 64] }),
+            "at most 4,096",
+        ),
+    ];
+
+    block_in_place(|| {
+        for (method, request, limit) in cases {
+            let (status, response) = etcd.post(method, &request.to_string());
+            assert_eq!(status, 400, "{response}");
+            assert!(response["error"].to_string().contains(limit), "{response}");
+        }
+    });
+}
+
 /// Each rule about transactions also holds one level deeper, in the branch that is not executed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nested_transactions_are_validated_even_in_the_untaken_branch() {

@@ -100,7 +100,10 @@ async fn an_oversized_message_is_rejected_without_affecting_other_clients() {
     let mut rejected = grpc.call(KEEP_ALIVE, &[], &padded(lease, 64 << 10)).await;
     let mut served = bystander.call(KEEP_ALIVE, &[], &fitting).await;
     assert!(rejected.next::<LeaseKeepAliveResponse>().await.is_none());
-    assert_eq!(rejected.headers["grpc-message"], TOO_LARGE);
+    assert_eq!(
+        rejected.headers["grpc-message"],
+        format!("{TOO_LARGE}: a message of a stream has at most 64 KiB")
+    );
     assert!(served.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
 }
 
