@@ -40,6 +40,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// A snapshot needs an entry after the last one, so the caller has to cause a new entry.
     pub fn defragment(&mut self, from: Index) {
         self.defragmentation.request(from);
+        // Ask for the snapshot now. At the end of the round, that would wait for the next one.
+        self.maintain_files();
     }
 
     /// The progress of the last [defragmentation](Self::defragment).
