@@ -245,12 +245,16 @@ fn the_exercises_explain_what_happens_at_full_speed() {
     assert_eq!(browser.evaluate("document.activeElement.id"), "exercise-do");
 
     press_step(&browser, "Next exercise");
-    press_step(&browser, "Write, and isolate");
+    let followers = press_step(&browser, "Write, and isolate");
+    let follower = &followers[..1];
     wait_for_result(&browser, "that is not a quorum");
     browser.wait_for_text("#story", "stopped leading: it cannot reach a quorum");
     // The exercise and the story survive a reload.
     browser.reload();
     browser.wait_for_text("#story", "stopped leading: it cannot reach a quorum");
+    // The exercise also survives the failure of another write.
+    press_in_row(&browser, "Write", follower);
+    browser.wait_for_text("#story", "The client gave up on the write of demo2");
     press_step(&browser, "Reconnect");
     wait_for_result(&browser, "The quorum came back");
     // A second box of the write is explained.
@@ -262,9 +266,9 @@ fn the_exercises_explain_what_happens_at_full_speed() {
     let old_leader = press_step(&browser, "Write, and isolate");
     wait_for_result(&browser, "The others elected a new leader");
     let hollow = format!("#rows tr:nth-child({old_leader}) .entry:not(.committed, .none)");
-    browser.wait_for_text(&hollow, "demo2");
+    browser.wait_for_text(&hollow, "demo3");
     press_in_row(&browser, "Write", &old_leader);
-    browser.wait_for_text("#story", "The write of demo3 is committed");
+    browser.wait_for_text("#story", "The write of demo4 is committed");
     press_step(&browser, "Reconnect");
     wait_for_result(&browser, "It is gone");
     browser.wait_for_text("#story", "never committed: the leader has another log");

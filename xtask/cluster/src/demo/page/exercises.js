@@ -29,12 +29,19 @@ function newLeader(start, now) {
 }
 
 /**
+ * The writes that have isolated nodes during the exercise.
+ * @param {Start} start
+ * @param {Picture} now
+ */
+const isolatingWrites = (start, now) => now.writes.filter(({ n, isolates }) => n > start.n && isolates);
+
+/**
  * The exercise's write that isolates nodes, and its first entry.
  * @param {Start} start
  * @param {Picture} now
  */
 function isolatedWrite(start, now) {
-  const write = now.writes.find(({ n, isolates }) => n > start.n && isolates);
+  const [write] = isolatingWrites(start, now);
   const entry = write?.attempts[0];
   return write && entry ? { write, entry } : undefined;
 }
@@ -106,6 +113,7 @@ export const EXERCISES = [
       button: start => `Write, and isolate ${named(start.most)}`,
       commands: start => [`write isolate ${start.most.join(" ")}`],
       changes: start => start.most.map(id => `${id} isolated`),
+      writes: isolatingWrites,
       obstacle: writeObstacle,
       result(start, now) {
         const entry = isolatedWrite(start, now)?.entry;
@@ -118,6 +126,7 @@ export const EXERCISES = [
       button: () => "Reconnect all nodes",
       commands: () => ["heal"],
       changes: start => start.most.map(id => `${id} reconnected`),
+      writes: isolatingWrites,
       result(start, now) {
         const { write, entry } = isolatedWrite(start, now) ?? {};
         const committed = write?.attempts.find(attempt => attempt.committed);
@@ -135,6 +144,7 @@ export const EXERCISES = [
       button: start => `Write, and isolate node ${start.leader}`,
       commands: start => [`write isolate ${start.leader}`],
       changes: start => [`${start.leader} isolated`],
+      writes: isolatingWrites,
       obstacle: writeObstacle,
       result(start, now) {
         const { write, entry } = isolatedWrite(start, now) ?? {};
@@ -163,6 +173,7 @@ export const EXERCISES = [
       button: start => `Pause node ${start.follower}, and write`,
       commands: start => [`pause ${start.follower}`, "write", "write", "write"],
       changes: start => [`${start.follower} paused`],
+      writes: writesDuringPause,
       result(start, now) {
         const done = writesDuringPause(start, now).filter(write => !write.waits && write.attempts.length);
         if (done.length < 3) return undefined;

@@ -51,7 +51,7 @@ function findObstacle(step, start, now) {
     if ("error" in action) return `The command \`${action.command}\` failed: ${action.error}.`;
   }
 
-  const failed = now.writes.find(({ n, error }) => n > start.n && error);
+  const failed = step.writes?.(start, now).find(({ error }) => error);
   if (failed) return `The client gave up on the write of ${failed.key}: ${failed.error}.`;
   if (String(now.voters) !== String(start.voters)) return "The voters have changed.";
   return step.obstacle?.(start, now);

@@ -96,6 +96,8 @@ interface Step {
   commands(start: Start): string[];
   /** What the commands do to nodes, such as "1 stopped". Any other change ends the exercise. */
   changes(start: Start): string[];
+  /** The writes that the step follows. If one fails, the exercise ends. Other writes may fail. */
+  writes?(start: Start, now: Picture): Write[];
   /** Why the step makes no sense any more, if that is so. */
   obstacle?(start: Start, now: Picture): string | undefined;
   /** Explains what was observed. Undefined until there is something to explain. */
