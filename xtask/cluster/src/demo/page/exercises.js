@@ -76,7 +76,7 @@ function writesDuringPause(start, now) {
 export function retryText(start, now) {
   const [first, second] = isolatedWrite(start, now)?.write.attempts.filter(entry => entry.committed) ?? [];
   if (!first || !second) return "";
-  return `The client had no response, and sent the write again: that is entry ${second.index}, marked ↻. The nodes recognize a retry by its number in the client's session, and apply only entry ${first.index}.`;
+  return `The client's first attempt had no response, so it had sent the write again: that is entry ${second.index}, marked ↻. The nodes recognize a retry by its number in the client's session, and apply only entry ${first.index}.`;
 }
 
 /** @type {{title: string, steps: Step[]}[]} */
