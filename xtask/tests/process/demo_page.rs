@@ -255,9 +255,16 @@ fn the_exercises_explain_what_happens_at_full_speed() {
     // The exercise also survives the failure of another write.
     press_in_row(&browser, "Write", follower);
     browser.wait_for_text("#story", "The client gave up on the write of demo2");
+
+    // The old leader has stepped down, so the client must retry. With only one follower, no other
+    // node can win the election. So both attempts are committed.
+    press_in_row(&browser, "Reconnect", follower);
+    browser.wait_for_text("#story", "The write of demo1 is committed");
     press_step(&browser, "Reconnect");
-    wait_for_result(&browser, "The quorum came back");
-    // A second box of the write is explained.
+    wait_for_result(&browser, "The quorum came back. Its leader had entry");
+    browser.wait_for_text("#exercise-text", "The nodes recognize a retry");
+    browser.wait_for_text("#story", "is committed: a retry of entry");
+    browser.wait_for_text("#rows .log", "demo1 ↻");
     browser.wait_until(&format!(
         "{FIRST_LOG}.filter(entry => entry.endsWith('put \"demo1\"')).length === 1"
     ));
