@@ -92,6 +92,7 @@ impl Story {
     /// Tells of a candidate's request for votes in `term`, or of its `PreVote` for that term.
     pub(super) fn tell_candidate(&mut self, id: u8, term: u64, is_pre_vote: bool) {
         let election = self.election(term);
+        let is_first_candidate = !is_pre_vote && election.votes.is_empty();
         election.askers.insert(id);
         if !is_pre_vote {
             // A candidate votes for itself.
@@ -107,6 +108,10 @@ impl Story {
             format!("{candidates} asked for votes in term {term}.")
         };
         let line = election.line;
+        if is_first_candidate {
+            // The `PreVote` may be long ago, and the election must not take its time and position.
+            self.lines.retain(|kept| Some(kept.id) != line);
+        }
         self.election(term).line = Some(self.retell(line, text));
 
         let previous_term = term.saturating_sub(1);
@@ -282,6 +287,17 @@ mod tests {
             "Node 3 asked for votes in term 3.",
             "Nodes 1 and 2 asked for votes in term 2.",
         ];
+        assert_eq!(texts(&story), expected);
+    }
+
+    #[test]
+    fn election_is_told_after_what_happened_since_its_pre_vote() {
+        let mut story = Story::default();
+        story.tell_candidate(1, 2, true);
+        story.tell_change(2, Change::Resumed, None);
+        story.tell_candidate(2, 2, false);
+
+        let expected = ["Node 2 asked for votes in term 2.", "Node 2 was resumed."];
         assert_eq!(texts(&story), expected);
     }
 
