@@ -18,7 +18,19 @@ const KEY_CHARS_MAX: usize = 40;
 /// How many writes of a transaction are shown.
 const WRITES_MAX: usize = 3;
 
+/// Where an entry comes from. This decides what the story tells of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The start of the demo, or an earlier run. The story tells nothing.
+    Startup,
+    /// A write of the page, which has its own lines. The story adds only a retry.
+    Page,
+    /// Another client, or the cluster itself.
+    Other,
+}
+
 struct Entry {
+    origin: Origin,
     text: String,
     label: Option<String>,
     deletes: bool,
@@ -43,16 +55,17 @@ pub(super) struct Entries {
 
 impl Entries {
     /// Adds a line that a node has printed, unless the entry is known.
-    pub(super) fn add(&mut self, index: u64, term: u64, line: &Value, is_news: bool) {
+    pub(super) fn add(&mut self, index: u64, term: u64, line: &Value, origin: Origin) {
         self.kept.entry((index, term)).or_insert_with(|| {
             let label = label(line);
             let request = line["session"].as_u64().zip(line["sequence"].as_u64());
             Entry {
+                origin,
                 text: text(line),
                 deletes: line["operation"] == "delete" && !is_probe(line),
                 is_session: matches!(name(line), "register_session" | "end_session"),
                 request: request.filter(|(session, sequence)| *session != 0 && *sequence != 0),
-                is_news: is_news && label.is_some() && !is_test_write(line),
+                is_news: origin == Origin::Other && label.is_some() && !is_test_write(line),
                 label,
                 is_known_committed: false,
                 retry_of: None,
@@ -105,7 +118,8 @@ impl Entries {
                      number in the client's session, so the nodes apply only the first"
                 );
             }
-            if entry.is_news || entry.retry_of.is_some() {
+            let is_new_retry = entry.retry_of.is_some() && entry.origin != Origin::Startup;
+            if entry.is_news || is_new_retry {
                 news.push((index, entry.text.clone()));
             }
         }
@@ -291,10 +305,10 @@ mod tests {
     #[test]
     fn new_write_is_told_once_when_it_is_committed() {
         let mut entries = Entries::default();
-        entries.add(1, 1, &put(5, "old"), false);
-        entries.add(2, 1, &json!({"operation": "test_write"}), true);
-        entries.add(3, 1, &put(6, "new"), true);
-        entries.add(4, 1, &put(7, "replaced"), true);
+        entries.add(1, 1, &put(5, "old"), Origin::Startup);
+        entries.add(2, 1, &json!({"operation": "test_write"}), Origin::Other);
+        entries.add(3, 1, &put(6, "new"), Origin::Other);
+        entries.add(4, 1, &put(7, "replaced"), Origin::Other);
         assert_eq!(entries.take_committed_news(), []);
 
         entries.note_committed(&committed(4, &[(1, 1), (4, 2)]));
@@ -302,7 +316,7 @@ mod tests {
         assert_eq!(entries.to_json()[1]["label"], "(test)");
 
         // Another node prints the same entry.
-        entries.add(3, 1, &put(6, "new"), true);
+        entries.add(3, 1, &put(6, "new"), Origin::Other);
         assert_eq!(entries.take_committed_news(), []);
     }
 
@@ -310,8 +324,8 @@ mod tests {
     fn second_committed_entry_of_a_request_is_explained_as_a_retry() {
         for (recent, is_retry) in [([(1, 1), (2, 2)], true), ([(1, 2), (2, 2)], false)] {
             let mut entries = Entries::default();
-            entries.add(1, 1, &put(5, "a"), false);
-            entries.add(3, 2, &put(5, "a"), false);
+            entries.add(1, 1, &put(5, "a"), Origin::Page);
+            entries.add(3, 2, &put(5, "a"), Origin::Page);
             entries.note_committed(&committed(3, &recent));
 
             let news = entries.take_committed_news();
@@ -321,10 +335,21 @@ mod tests {
     }
 
     #[test]
+    fn retry_of_an_earlier_run_is_marked_but_not_told() {
+        let mut entries = Entries::default();
+        entries.add(1, 1, &put(5, "a"), Origin::Startup);
+        entries.add(2, 1, &put(5, "a"), Origin::Startup);
+        entries.note_committed(&committed(2, &[(1, 1)]));
+
+        assert_eq!(entries.take_committed_news(), []);
+        assert_eq!(entries.to_json()[1]["retry"], true);
+    }
+
+    #[test]
     fn entry_list_drops_the_oldest_log_entries_beyond_its_limit() {
         let mut entries = Entries::default();
         for index in 1..=100 {
-            entries.add(index, 1, &put(1, "a"), false);
+            entries.add(index, 1, &put(1, "a"), Origin::Startup);
         }
 
         assert_eq!(entries.kept.len(), ENTRIES_MAX);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde_json::{Value, json};
 
-use super::entries::Entries;
+use super::entries::{Entries, Origin};
 use super::now_ms;
 use super::observed::{Change, Observed, Process, Status};
 use super::story::Story;
@@ -203,15 +203,18 @@ impl Picture {
             line["operation"] == "put" && key == Some(&write.key) && index > write.after_index
         };
         let write = self.writes.iter_mut().find(is_attempt_of);
-        // The page's own writes have their own lines in the story.
-        let is_news = self.is_ready && write.is_none();
+        let origin = match write {
+            Some(_) => Origin::Page,
+            None if self.is_ready => Origin::Other,
+            None => Origin::Startup,
+        };
         if let Some(write) = write
             && !write.entries.contains(&(index, term))
         {
             write.entries.push((index, term));
         }
 
-        self.entries.add(index, term, line, is_news);
+        self.entries.add(index, term, line, origin);
         self.tell_committed_entries();
     }
 
