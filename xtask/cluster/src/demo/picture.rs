@@ -175,21 +175,17 @@ impl Picture {
             Message::REQUEST_VOTE_RESPONSE if granted == Some(true) => {
                 self.story.count_vote(from, to, term);
             }
-            _ if granted == Some(false) && self.lacks_entries(to, from) => {
-                let text = format!(
-                    "Node {from} refused to vote for node {to}, whose log lacks newer entries."
-                );
+            // A response carries no reason, and the statuses may be older or newer than it.
+            Message::REQUEST_VOTE_RESPONSE if granted == Some(false) => {
+                let text = format!("Node {from} refused to vote for node {to}.");
                 self.story.tell_once(term, text);
+            }
+            Message::PRE_VOTE_RESPONSE if granted == Some(false) => {
+                let text = format!("Node {from} said it would not vote for node {to} (PreVote).");
+                self.story.tell_once(term + 1, text);
             }
             _ => {}
         }
-    }
-
-    /// Whether a voter's log is more up to date than a candidate's.
-    fn lacks_entries(&self, candidate: u8, voter: u8) -> bool {
-        let log_end = |id| Some(self.nodes.get(&id)?.current()?.log_end());
-        let both = log_end(candidate).zip(log_end(voter));
-        both.is_some_and(|(candidate, voter)| candidate < voter)
     }
 
     /// Adds a line that a node has printed about an entry of its log.
@@ -366,6 +362,35 @@ mod tests {
         picture.set_processes(processes(&[Running]));
         picture.set_status(1, 0, leader_of(&[1], 5));
         assert_eq!(role(&picture), Value::Null);
+    }
+
+    #[test]
+    fn rejected_pre_vote_and_vote_are_told_apart_and_once_each() {
+        let mut picture = Picture::default();
+        for number in [Message::PRE_VOTE_RESPONSE, Message::REQUEST_VOTE_RESPONSE] {
+            let report = MessageReport {
+                from: 1,
+                to: 2,
+                message: Message {
+                    number,
+                    term: 3,
+                    granted: Some(false),
+                },
+                count: 1,
+                lost: false,
+            };
+            picture.add_message(&report);
+            picture.add_message(&report);
+        }
+
+        let story = picture.story.to_json();
+        let lines = story.as_array().unwrap().iter();
+        let texts: Vec<&str> = lines.map(|line| line["text"].as_str().unwrap()).collect();
+        let expected = [
+            "Node 1 refused to vote for node 2.",
+            "Node 1 said it would not vote for node 2 (PreVote).",
+        ];
+        assert_eq!(texts, expected);
     }
 
     #[test]

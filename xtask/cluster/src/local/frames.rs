@@ -32,6 +32,7 @@ pub struct Message {
 
 impl Message {
     pub(crate) const PRE_VOTE: u8 = 1;
+    pub(crate) const PRE_VOTE_RESPONSE: u8 = 2;
     pub(crate) const REQUEST_VOTE: u8 = 3;
     pub(crate) const REQUEST_VOTE_RESPONSE: u8 = 4;
     pub(crate) const APPEND_ENTRIES: u8 = 5;
