@@ -93,6 +93,7 @@ async fn the_json_status_has_all_fields_of_the_cli_status() {
     let term = row["term"].as_u64().unwrap();
     assert_eq!(row.remove("election_timeout_ms"), Some(json!(500)));
     assert_eq!(row.remove("election_in_ms"), Some(Value::Null));
+    assert_eq!(row.remove("pre_candidate"), Some(json!(false)));
     // The membership is entry 1 of term 1; then the leader's first entry.
     assert_eq!(row.remove("recent"), Some(json!([[1, 1], [2, term]])));
     assert_eq!(row.remove("voters"), Some(json!([1])));

@@ -274,6 +274,8 @@ fn the_exercises_explain_what_happens_at_full_speed() {
     wait_for_result(&browser, "The others elected a new leader");
     let hollow = format!("#rows tr:nth-child({old_leader}) .entry:not(.committed, .none)");
     browser.wait_for_text(&hollow, "demo3");
+    let state = format!("#rows tr:nth-child({old_leader}) th");
+    browser.wait_for_text(&state, "pre-candidate, isolated");
     press_in_row(&browser, "Write", &old_leader);
     browser.wait_for_text("#story", "The write of demo4 is committed");
     press_step(&browser, "Reconnect");

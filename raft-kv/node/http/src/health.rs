@@ -398,6 +398,7 @@ mod tests {
         NodeState {
             node: status,
             election_in: None,
+            is_pre_candidate: false,
             recent_terms: Vec::new(),
             membership_index: Some(1),
             cluster: ClusterId([1; 16]),

@@ -125,6 +125,8 @@ struct StatusJson<'a> {
     row: MemberRow<'a>,
     election_timeout_ms: u64,
     election_in_ms: Option<u64>,
+    /// Whether a node with the role `candidate` only asks for pre-votes.
+    pre_candidate: bool,
     recent: Vec<(u64, u64)>,
     /// The ids of the voters, according to this node's log.
     voters: Vec<u64>,
@@ -582,6 +584,7 @@ impl Site {
         let NodeState {
             mut node,
             election_in,
+            is_pre_candidate,
             recent_terms,
             ..
         } = NodeState::clone(&state);
@@ -613,6 +616,7 @@ impl Site {
             election_timeout_ms,
             election_in_ms: election_in
                 .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+            pre_candidate: is_pre_candidate,
             recent: recent_terms,
             voters,
         });

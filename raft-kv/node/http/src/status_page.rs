@@ -482,6 +482,7 @@ mod tests {
             state: NodeState {
                 node: status(2),
                 election_in: None,
+                is_pre_candidate: false,
                 recent_terms: Vec::new(),
                 membership_index: Some(1),
                 cluster: ClusterId([0x7f; 16]),

@@ -86,9 +86,14 @@ impl Status {
     /// Parses a status that was received at the time `at`, in milliseconds since 1970.
     pub(super) fn parse(status: &Value, at: u64) -> Status {
         let number = |name: &str| status[name].as_u64().unwrap_or(0);
+        let role = if status["pre_candidate"] == true {
+            "pre-candidate"
+        } else {
+            status["role"].as_str().unwrap_or("unknown")
+        };
 
         Status {
-            role: status["role"].as_str().unwrap_or("unknown").to_owned(),
+            role: role.to_owned(),
             term: number("term"),
             boot: number("boot"),
             commit: number("commit"),
@@ -169,5 +174,18 @@ impl Observed {
             "election_at": self.current().and_then(|status| status.election_at),
             "election_timeout_ms": last_seen.election_timeout_ms,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pre_candidate_is_not_shown_as_a_candidate() {
+        for (is_pre_candidate, role) in [(true, "pre-candidate"), (false, "candidate")] {
+            let status = json!({"role": "candidate", "pre_candidate": is_pre_candidate});
+            assert_eq!(Status::parse(&status, 0).role, role);
+        }
     }
 }

@@ -50,6 +50,8 @@ pub struct NodeState {
     /// Time until the node starts an election, unless it hears from a leader. None on a leader and
     /// on a node that may not campaign.
     pub election_in: Option<Duration>,
+    /// Whether the node only asks for pre-votes (thesis §9.6). Its status calls it a candidate.
+    pub is_pre_candidate: bool,
     /// The first entry of each term among the newest entries, as index and term.
     pub recent_terms: Vec<(u64, u64)>,
     /// The log index of the membership that contains this node. `None` if it is not a member.

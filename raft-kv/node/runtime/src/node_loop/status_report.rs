@@ -226,6 +226,7 @@ impl<S: Service> NodeLoop<S> {
         let replica = &self.node.replica;
         let status = replica.status();
         let election_in = status.as_ref().and_then(|status| status.election_in_ticks);
+        let role = status.as_ref().map(|status| status.role);
         let is_removed = replica.availability() == Availability::Excluded(Exclusion::Removed);
         let member = status.filter(|status| status.member_role.is_some() && !is_removed);
         let apply_lag = self.health.apply_lag(replica.ticks());
@@ -240,6 +241,7 @@ impl<S: Service> NodeLoop<S> {
         NodeState {
             node,
             election_in: election_in.map(|ticks| ticks_to_duration(ticks.into())),
+            is_pre_candidate: role == Some(RoleName::PreCandidate),
             recent_terms: replica.raft().map(recent_terms).unwrap_or_default(),
             membership_index: member.map(|status| status.membership_at.index.0),
             cluster: replica.identity().cluster,
