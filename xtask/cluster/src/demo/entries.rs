@@ -13,8 +13,8 @@ use crate::local::ABSENT_KEY;
 
 /// How many entries are kept. The page shows the last 32 indexes, where logs may differ.
 const ENTRIES_MAX: usize = 96;
-/// How many characters of a key are shown.
-const KEY_CHARS_MAX: usize = 40;
+/// How many characters are shown at each end of a long key.
+const KEY_END_CHARS: usize = 40;
 /// How many writes of a transaction are shown.
 const WRITES_MAX: usize = 3;
 
@@ -235,19 +235,43 @@ fn keys_in_words(keys: &Value) -> String {
     }
 }
 
-/// The start of a key. Quotation marks and invisible characters are escaped, so that a key cannot
-/// pose as other text.
+/// A key, or both ends of a long one. Quotation marks and invisible characters are escaped, so that
+/// a key cannot pose as other text.
 fn printable(key: &Value) -> Option<String> {
     let key = match key["base64"].as_str() {
         Some(encoded) => format!("base64:{encoded}"),
         None => key.as_str()?.to_owned(),
     };
 
-    let mut start: String = key.chars().take(KEY_CHARS_MAX).collect();
-    if start.len() < key.len() {
-        start.push('…');
+    let mut chars: Vec<char> = key.chars().collect();
+    if chars.len() > 2 * KEY_END_CHARS {
+        chars.drain(KEY_END_CHARS..chars.len() - KEY_END_CHARS);
+        chars.insert(KEY_END_CHARS, '…');
     }
-    Some(start.escape_debug().to_string().replace("\\'", "'"))
+
+    // `escape_debug` would also escape combining marks, which many scripts need.
+    let mut shown = String::new();
+    for c in chars {
+        if matches!(c, '"' | '\\') || is_invisible(c) {
+            shown.extend(c.escape_default());
+        } else {
+            shown.push(c);
+        }
+    }
+    Some(shown)
+}
+
+/// Whether a character is a control character, an unusual space, or "default ignorable" in Unicode.
+/// The web UI has the same list, but the demo links none of our crates.
+fn is_invisible(c: char) -> bool {
+    let is_ignorable = matches!(
+        u32::from(c),
+        0xad | 0x34f | 0x61c | 0x115f..=0x1160 | 0x17b4..=0x17b5 | 0x180b..=0x180f
+            | 0x200b..=0x200f | 0x202a..=0x202e | 0x2060..=0x206f | 0x3164 | 0xfe00..=0xfe0f
+            | 0xfeff | 0xffa0 | 0xfff0..=0xfffb | 0x1bca0..=0x1bca3 | 0x1d173..=0x1d17a
+            | 0xe0000..=0xe0fff
+    );
+    is_ignorable || c.is_control() || (c.is_whitespace() && c != ' ')
 }
 
 #[cfg(test)]
@@ -269,13 +293,16 @@ mod tests {
 
     #[test]
     fn shown_keys_are_shortened_and_escaped() {
-        let long = "é".repeat(41);
-        let shortened = format!("{}…", "é".repeat(40));
+        let longest_whole = "é".repeat(80);
+        let long = format!("{longest_whole}1");
+        let shortened = format!("{}…{}1", "é".repeat(40), "é".repeat(39));
 
         for (key, shown) in [
             (json!("it's größer"), "it's größer"),
             (json!("a\"\n\u{202e}\\'"), r#"a\"\n\u{202e}\\'"#),
             (json!({"base64": "/w=="}), "base64:/w=="),
+            (json!("हिन्दी"), "हिन्दी"),
+            (json!(longest_whole), &longest_whole),
             (json!(long), &shortened),
         ] {
             assert_eq!(printable(&key).unwrap(), shown);
