@@ -254,7 +254,7 @@ fn the_exercises_explain_what_happens_at_full_speed() {
     browser.wait_for_text("#story", "stopped leading: it cannot reach a quorum");
     // The exercise also survives the failure of another write.
     press_in_row(&browser, "Write", follower);
-    browser.wait_for_text("#story", "The client gave up on the write of demo2");
+    browser.wait_for_text("#story", "gave up on the write of demo2: no leader");
 
     // The old leader has stepped down, so the client must retry. With only one follower, no other
     // node can win the election. So both attempts are committed.

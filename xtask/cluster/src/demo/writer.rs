@@ -116,7 +116,7 @@ impl Writer {
     /// The outcome of the running command, if it has ended.
     fn take_outcome(&mut self) -> Option<Result<(), String>> {
         match self.shell.as_mut()?.try_receive() {
-            Ok(response) => Some(outcome_of(&response?)),
+            Ok(response) => Some(outcome_of_write(&response?)),
             Err(error) => {
                 self.shell = None;
                 Some(Err(format!("{error:#}")))
@@ -137,6 +137,17 @@ pub(super) fn outcome_of(response: &Value) -> Result<(), String> {
     }
 }
 
+/// Like [`outcome_of`], but in plain words for a write that found no working leader. The message of
+/// `raft-cli` lists the state of each address, which the page shows anyway.
+pub(super) fn outcome_of_write(response: &Value) -> Result<(), String> {
+    let reason = match response.pointer("/error/code").and_then(Value::as_str) {
+        Some("unavailable") => "no leader committed it in time, so the key was not written",
+        Some("unknown") => "no leader confirmed it in time, so the key may or may not be written",
+        _ => return outcome_of(response),
+    };
+    Err(reason.to_owned())
+}
+
 /// Shows the outcome of a write in the terminal and on the page.
 pub(super) fn report_write(feed: &Feed, key: &str, outcome: Result<(), String>) {
     match &outcome {
@@ -144,4 +155,25 @@ pub(super) fn report_write(feed: &Feed, key: &str, outcome: Result<(), String>) 
         Err(error) => print_event(&format!("error: cannot write {key}: {error}")),
     }
     feed.picture().end_write(key, outcome);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn failed_write_says_whether_its_key_may_be_written() {
+        for (code, end) in [
+            ("unavailable", "the key was not written"),
+            ("unknown", "the key may or may not be written"),
+            ("refused", "the reason"),
+        ] {
+            let response = json!({"error": {"code": code, "message": "line 2: the reason"}});
+            let error = outcome_of_write(&response).unwrap_err();
+            assert!(error.ends_with(end), "{error}");
+        }
+        assert_eq!(outcome_of_write(&json!({"revision": 2})), Ok(()));
+    }
 }

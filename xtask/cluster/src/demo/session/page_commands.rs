@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::thread;
 
 use anyhow::{Context, Result};
+use serde_json::Value;
 
 use super::Session;
 use crate::demo::feed::Feed;
 use crate::demo::page_command::PageCommand;
-use crate::demo::writer::{outcome_of, report_write};
+use crate::demo::writer::{outcome_of, outcome_of_write, report_write};
 use crate::demo::{print_event, print_line};
 use crate::local::{Client, NodeState};
 
@@ -37,7 +38,8 @@ impl Session {
                 let feed = Arc::clone(&self.feed);
                 let line = line.to_owned();
                 thread::spawn(move || {
-                    if let Err(error) = run(&client, &["leader", "move", &id.to_string()]) {
+                    let response = run(&client, &["leader", "move", &id.to_string()]);
+                    if let Err(error) = response.and_then(|response| outcome_of(&response)) {
                         report_failure(&feed, &line, &error);
                     }
                 });
@@ -55,7 +57,11 @@ impl Session {
                 let client = self.cluster.client_of(id).with_timeout(self.client_timeout);
                 let feed = Arc::clone(&self.feed);
                 let key = feed.picture().begin_write(Some(id), false);
-                thread::spawn(move || report_write(&feed, &key, run(&client, &["put", &key, "1"])));
+                thread::spawn(move || {
+                    let response = run(&client, &["put", &key, "1"]);
+                    let outcome = response.and_then(|response| outcome_of_write(&response));
+                    report_write(&feed, &key, outcome);
+                });
             }
         }
         Ok(())
@@ -77,10 +83,9 @@ impl Session {
     }
 }
 
-/// Runs `raft-cli`. The error is its reason.
-fn run(client: &Client, arguments: &[&str]) -> Result<(), String> {
-    let response = client.json(arguments);
-    outcome_of(&response.map_err(|error| format!("{error:#}"))?)
+/// Runs `raft-cli`, and returns the JSON that it has printed.
+fn run(client: &Client, arguments: &[&str]) -> Result<Value, String> {
+    client.json(arguments).map_err(|error| format!("{error:#}"))
 }
 
 fn report_failure(feed: &Feed, line: &str, error: &str) {
