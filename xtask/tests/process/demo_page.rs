@@ -325,6 +325,18 @@ fn an_exercise_follows_other_buttons_or_says_why_it_starts_over() {
 
 #[test]
 #[ignore = "needs chromedriver"]
+fn killing_the_leader_in_the_terminal_begins_the_first_exercise() {
+    let mut demo = Demo::start(&[]);
+    let browser = demo.open();
+    browser.wait_for_text("#exercise-do", "Kill node");
+
+    demo.terminal.type_in("kill leader");
+    wait_for_result(&browser, "a majority agreed");
+    browser.wait_for_text("#exercise-do", "Restart node");
+}
+
+#[test]
+#[ignore = "needs chromedriver"]
 fn leadership_moves_to_a_restarted_node_in_slow_motion() {
     let demo = Demo::start(&["--slow"]);
     let browser = demo.open();

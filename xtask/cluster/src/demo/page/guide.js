@@ -9,7 +9,8 @@ import { EXERCISES, retryText } from "./exercises.js";
  * @typedef {object} Progress
  * @property {number} exercise
  * @property {number} step
- * @property {Start} [start] Undefined until the first step is pressed.
+ * @property {Start} [start] Undefined until the first step has begun.
+ * @property {Start} [offered] The cluster for which the first step was last offered.
  * @property {number} since The number of the last action before this step.
  * @property {boolean} isRunning Whether the commands of the step were given.
  * @property {string} result The result of the step before, or why the exercise has started over.
@@ -20,6 +21,15 @@ import { EXERCISES, retryText } from "./exercises.js";
  * @returns {Progress}
  */
 const beginningOf = (exercise, result = "") => ({ exercise, step: 0, since: 0, isRunning: false, result });
+
+/**
+ * @param {Start} start
+ * @returns {Progress}
+ */
+const begunWith = start => ({ ...beginningOf(progress.exercise), start, since: start.n, isRunning: true });
+
+/** @param {Picture} now */
+const needsRepair = now => brokenNodes(now).some(node => now.voters.includes(node.id));
 
 /** @type {Progress} */
 let progress = JSON.parse(sessionStorage.getItem(token) ?? "null") ?? beginningOf(0);
@@ -58,6 +68,24 @@ function findObstacle(step, start, now) {
 }
 
 /**
+ * Begins the exercise if the user has done what its first step offered, such as with `kill leader`
+ * in the terminal. A step with writes needs its button.
+ * @param {Step} step
+ * @param {Picture} now
+ * @returns {Progress}
+ */
+function awaitStart(step, now) {
+  const { offered } = progress;
+  if (offered && !step.writes) {
+    const action = now.actions.find(({ n }) => n > offered.n);
+    if (action && "was" in action && step.changes(offered).includes(`${action.node} ${action.was}`)) return begunWith(offered);
+  }
+
+  const start = findStart(now);
+  return needsRepair(now) || typeof start === "string" ? progress : { ...progress, offered: start };
+}
+
+/**
  * The progress after this picture.
  * @param {Picture} now
  * @returns {Progress}
@@ -65,7 +93,8 @@ function findObstacle(step, start, now) {
 function advance(now) {
   const { start } = progress;
   const step = EXERCISES[progress.exercise].steps[progress.step];
-  if (!start || !step) return progress;
+  if (!step) return progress;
+  if (!start) return awaitStart(step, now);
 
   const obstacle = findObstacle(step, start, now);
   if (obstacle) return startingOver(obstacle);
@@ -104,7 +133,7 @@ function findStart(now) {
  * @param {Start} start
  */
 async function runStep(step, start) {
-  moveTo(progress.start ? { ...progress, isRunning: true } : { ...beginningOf(progress.exercise), start, since: start.n, isRunning: true });
+  moveTo(progress.start ? { ...progress, isRunning: true } : begunWith(start));
 
   const isSent = await send(...step.commands(start));
   if (!isSent) moveTo(startingOver("The demo did not get the command."));
@@ -122,7 +151,7 @@ function currentOffer(now) {
     const text = progress.start ? retryText(progress.start, now) : "";
     return { text, button: next ? "Next exercise" : "First exercise", action: () => moveTo(beginningOf(next)) };
   }
-  if (!progress.start && brokenNodes(now).some(node => now.voters.includes(node.id))) {
+  if (!progress.start && needsRepair(now)) {
     return { text: "First, all nodes have to work.", button: "Repair everything", action: () => repair(now) };
   }
 
