@@ -199,6 +199,9 @@ async fn the_pages_of_a_queue_list_all_its_clients_in_arrival_order() {
 
     let queue = link(&store.page("/locks"), "and 97 more").unwrap();
     let pages = store.pages(&queue, "More");
+    for page in &pages {
+        assert!(page.contains("1 holder, 102 waiting clients"), "{page}");
+    }
     let listed: Vec<String> = pages.iter().map(|page| rows_text(page)).collect();
     assert_eq!(listed.join(" ").replace("job ", ""), expected.join(" "));
 }

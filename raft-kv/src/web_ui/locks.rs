@@ -95,10 +95,13 @@ pub(super) async fn render_queue(
 
     let rows = front.render_rows(&render::truncated_line(name), &clients, skip);
     let table = render::table("locks", &HEADINGS, &rows);
-    let count = count_with_noun(front.client_count, "client", "clients");
+    let holder_count = front.holder_count as u64;
+    let waiter_count = front.client_count.saturating_sub(holder_count);
+    let holders = count_with_noun(holder_count, "holder", "holders");
+    let waiters = count_with_noun(waiter_count, "waiting client", "waiting clients");
     let name = render::escaped_key_name(name);
     Ok(format!(
-        r#"<h2 class="path">{name}</h2><p class="facts">{count} in the queue</p>{table}<p class="pager">{links}</p>"#
+        r#"<h2 class="path">{name}</h2><p class="facts">{holders}, {waiters}</p>{table}<p class="pager">{links}</p>"#
     ))
 }
 
