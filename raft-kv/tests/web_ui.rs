@@ -120,6 +120,9 @@ async fn the_pages_of_a_large_folder_list_each_entry_once() {
     let pages = store.pages("/keys", "More");
     let listed: Vec<String> = pages.iter().map(|page| tree_text(page)).collect();
     assert_eq!(listed.len(), 3);
+    let folder = store.page("/keys?folder=00/");
+    let facts = "120 keys. The table shows only 15 of them.";
+    assert!(folder.contains(facts), "{folder}");
     assert_eq!(
         listed.join(" ").replace(" More Previous", ""),
         expected.join(" ")

@@ -45,7 +45,7 @@ pub(super) async fn render_folder(
     let kvs = read_first_values(reader, span.part_from_key(from)).await?;
     let mut count_text = count_with_noun(total, "key", "keys") + permission_note;
     if (kvs.len() as u64) < total {
-        count_text += &format!("; the table has {}", kvs.len());
+        count_text += &format!(". The table shows only {} of them.", kvs.len());
     }
 
     let names: Vec<&[u8]> = kvs.iter().map(|kv| name_in(folder, &kv.key)).collect();
