@@ -245,15 +245,26 @@ fn the_exercises_explain_what_happens_at_full_speed() {
     assert_eq!(browser.evaluate("document.activeElement.id"), "exercise-do");
 
     press_step(&browser, "Next exercise");
-    press_step(&browser, "Write, and isolate");
+    let followers = press_step(&browser, "Write, and isolate");
+    let follower = &followers[..1];
     wait_for_result(&browser, "that is not a quorum");
     browser.wait_for_text("#story", "stopped leading: it cannot reach a quorum");
     // The exercise and the story survive a reload.
     browser.reload();
     browser.wait_for_text("#story", "stopped leading: it cannot reach a quorum");
+    // The exercise also survives the failure of another write.
+    press_in_row(&browser, "Write", follower);
+    browser.wait_for_text("#story", "gave up on the write of demo2: no leader");
+
+    // The old leader has stepped down, so the client must retry. With only one follower, no other
+    // node can win the election. So both attempts are committed.
+    press_in_row(&browser, "Reconnect", follower);
+    browser.wait_for_text("#story", "The write of demo1 is committed");
     press_step(&browser, "Reconnect");
-    wait_for_result(&browser, "The quorum came back");
-    // A second box of the write is explained.
+    wait_for_result(&browser, "The quorum came back. Its leader had entry");
+    browser.wait_for_text("#exercise-text", "The nodes recognize a retry");
+    browser.wait_for_text("#story", "is committed: a retry of entry");
+    browser.wait_for_text("#rows .log", "demo1 ↻");
     browser.wait_until(&format!(
         "{FIRST_LOG}.filter(entry => entry.endsWith('put \"demo1\"')).length === 1"
     ));
@@ -262,9 +273,11 @@ fn the_exercises_explain_what_happens_at_full_speed() {
     let old_leader = press_step(&browser, "Write, and isolate");
     wait_for_result(&browser, "The others elected a new leader");
     let hollow = format!("#rows tr:nth-child({old_leader}) .entry:not(.committed, .none)");
-    browser.wait_for_text(&hollow, "demo2");
+    browser.wait_for_text(&hollow, "demo3");
+    let state = format!("#rows tr:nth-child({old_leader}) th");
+    browser.wait_for_text(&state, "pre-candidate, isolated");
     press_in_row(&browser, "Write", &old_leader);
-    browser.wait_for_text("#story", "The write of demo3 is committed");
+    browser.wait_for_text("#story", "The write of demo4 is committed");
     press_step(&browser, "Reconnect");
     wait_for_result(&browser, "It is gone");
     browser.wait_for_text("#story", "never committed: the leader has another log");
@@ -308,6 +321,18 @@ fn an_exercise_follows_other_buttons_or_says_why_it_starts_over() {
     );
     press_step(&browser, "Pause");
     wait_for_result(&browser, "failed: there is no node 9");
+}
+
+#[test]
+#[ignore = "needs chromedriver"]
+fn killing_the_leader_in_the_terminal_begins_the_first_exercise() {
+    let mut demo = Demo::start(&[]);
+    let browser = demo.open();
+    browser.wait_for_text("#exercise-do", "Kill node");
+
+    demo.terminal.type_in("kill leader");
+    wait_for_result(&browser, "a majority agreed");
+    browser.wait_for_text("#exercise-do", "Restart node");
 }
 
 #[test]

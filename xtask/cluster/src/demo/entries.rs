@@ -13,12 +13,24 @@ use crate::local::ABSENT_KEY;
 
 /// How many entries are kept. The page shows the last 32 indexes, where logs may differ.
 const ENTRIES_MAX: usize = 96;
-/// How many characters of a key are shown.
-const KEY_CHARS_MAX: usize = 40;
+/// How many characters are shown at each end of a long key.
+const KEY_END_CHARS: usize = 40;
 /// How many writes of a transaction are shown.
 const WRITES_MAX: usize = 3;
 
+/// Where an entry comes from. This decides what the story tells of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The start of the demo, or an earlier run. The story tells nothing.
+    Startup,
+    /// A write of the page, which has its own lines. The story adds only a retry.
+    Page,
+    /// Another client, or the cluster itself.
+    Other,
+}
+
 struct Entry {
+    origin: Origin,
     text: String,
     label: Option<String>,
     deletes: bool,
@@ -43,16 +55,17 @@ pub(super) struct Entries {
 
 impl Entries {
     /// Adds a line that a node has printed, unless the entry is known.
-    pub(super) fn add(&mut self, index: u64, term: u64, line: &Value, is_news: bool) {
+    pub(super) fn add(&mut self, index: u64, term: u64, line: &Value, origin: Origin) {
         self.kept.entry((index, term)).or_insert_with(|| {
             let label = label(line);
             let request = line["session"].as_u64().zip(line["sequence"].as_u64());
             Entry {
+                origin,
                 text: text(line),
                 deletes: line["operation"] == "delete" && !is_probe(line),
                 is_session: matches!(name(line), "register_session" | "end_session"),
                 request: request.filter(|(session, sequence)| *session != 0 && *sequence != 0),
-                is_news: is_news && label.is_some() && !is_test_write(line),
+                is_news: origin == Origin::Other && label.is_some() && !is_test_write(line),
                 label,
                 is_known_committed: false,
                 retry_of: None,
@@ -105,7 +118,8 @@ impl Entries {
                      number in the client's session, so the nodes apply only the first"
                 );
             }
-            if entry.is_news || entry.retry_of.is_some() {
+            let is_new_retry = entry.retry_of.is_some() && entry.origin != Origin::Startup;
+            if entry.is_news || is_new_retry {
                 news.push((index, entry.text.clone()));
             }
         }
@@ -221,19 +235,43 @@ fn keys_in_words(keys: &Value) -> String {
     }
 }
 
-/// The start of a key. Quotation marks and invisible characters are escaped, so that a key cannot
-/// pose as other text.
+/// A key, or both ends of a long one. Quotation marks and invisible characters are escaped, so that
+/// a key cannot pose as other text.
 fn printable(key: &Value) -> Option<String> {
     let key = match key["base64"].as_str() {
         Some(encoded) => format!("base64:{encoded}"),
         None => key.as_str()?.to_owned(),
     };
 
-    let mut start: String = key.chars().take(KEY_CHARS_MAX).collect();
-    if start.len() < key.len() {
-        start.push('…');
+    let mut chars: Vec<char> = key.chars().collect();
+    if chars.len() > 2 * KEY_END_CHARS {
+        chars.drain(KEY_END_CHARS..chars.len() - KEY_END_CHARS);
+        chars.insert(KEY_END_CHARS, '…');
     }
-    Some(start.escape_debug().to_string().replace("\\'", "'"))
+
+    // `escape_debug` would also escape combining marks, which many scripts need.
+    let mut shown = String::new();
+    for c in chars {
+        if matches!(c, '"' | '\\') || is_invisible(c) {
+            shown.extend(c.escape_default());
+        } else {
+            shown.push(c);
+        }
+    }
+    Some(shown)
+}
+
+/// Whether a character is a control character, an unusual space, or "default ignorable" in Unicode.
+/// The web UI has the same list, but the demo links none of our crates.
+fn is_invisible(c: char) -> bool {
+    let is_ignorable = matches!(
+        u32::from(c),
+        0xad | 0x34f | 0x61c | 0x115f..=0x1160 | 0x17b4..=0x17b5 | 0x180b..=0x180f
+            | 0x200b..=0x200f | 0x202a..=0x202e | 0x2060..=0x206f | 0x3164 | 0xfe00..=0xfe0f
+            | 0xfeff | 0xffa0 | 0xfff0..=0xfffb | 0x1bca0..=0x1bca3 | 0x1d173..=0x1d17a
+            | 0xe0000..=0xe0fff
+    );
+    is_ignorable || c.is_control() || (c.is_whitespace() && c != ' ')
 }
 
 #[cfg(test)]
@@ -255,13 +293,16 @@ mod tests {
 
     #[test]
     fn shown_keys_are_shortened_and_escaped() {
-        let long = "é".repeat(41);
-        let shortened = format!("{}…", "é".repeat(40));
+        let longest_whole = "é".repeat(80);
+        let long = format!("{longest_whole}1");
+        let shortened = format!("{}…{}1", "é".repeat(40), "é".repeat(39));
 
         for (key, shown) in [
             (json!("it's größer"), "it's größer"),
             (json!("a\"\n\u{202e}\\'"), r#"a\"\n\u{202e}\\'"#),
             (json!({"base64": "/w=="}), "base64:/w=="),
+            (json!("हिन्दी"), "हिन्दी"),
+            (json!(longest_whole), &longest_whole),
             (json!(long), &shortened),
         ] {
             assert_eq!(printable(&key).unwrap(), shown);
@@ -291,10 +332,10 @@ mod tests {
     #[test]
     fn new_write_is_told_once_when_it_is_committed() {
         let mut entries = Entries::default();
-        entries.add(1, 1, &put(5, "old"), false);
-        entries.add(2, 1, &json!({"operation": "test_write"}), true);
-        entries.add(3, 1, &put(6, "new"), true);
-        entries.add(4, 1, &put(7, "replaced"), true);
+        entries.add(1, 1, &put(5, "old"), Origin::Startup);
+        entries.add(2, 1, &json!({"operation": "test_write"}), Origin::Other);
+        entries.add(3, 1, &put(6, "new"), Origin::Other);
+        entries.add(4, 1, &put(7, "replaced"), Origin::Other);
         assert_eq!(entries.take_committed_news(), []);
 
         entries.note_committed(&committed(4, &[(1, 1), (4, 2)]));
@@ -302,7 +343,7 @@ mod tests {
         assert_eq!(entries.to_json()[1]["label"], "(test)");
 
         // Another node prints the same entry.
-        entries.add(3, 1, &put(6, "new"), true);
+        entries.add(3, 1, &put(6, "new"), Origin::Other);
         assert_eq!(entries.take_committed_news(), []);
     }
 
@@ -310,8 +351,8 @@ mod tests {
     fn second_committed_entry_of_a_request_is_explained_as_a_retry() {
         for (recent, is_retry) in [([(1, 1), (2, 2)], true), ([(1, 2), (2, 2)], false)] {
             let mut entries = Entries::default();
-            entries.add(1, 1, &put(5, "a"), false);
-            entries.add(3, 2, &put(5, "a"), false);
+            entries.add(1, 1, &put(5, "a"), Origin::Page);
+            entries.add(3, 2, &put(5, "a"), Origin::Page);
             entries.note_committed(&committed(3, &recent));
 
             let news = entries.take_committed_news();
@@ -321,10 +362,21 @@ mod tests {
     }
 
     #[test]
+    fn retry_of_an_earlier_run_is_marked_but_not_told() {
+        let mut entries = Entries::default();
+        entries.add(1, 1, &put(5, "a"), Origin::Startup);
+        entries.add(2, 1, &put(5, "a"), Origin::Startup);
+        entries.note_committed(&committed(2, &[(1, 1)]));
+
+        assert_eq!(entries.take_committed_news(), []);
+        assert_eq!(entries.to_json()[1]["retry"], true);
+    }
+
+    #[test]
     fn entry_list_drops_the_oldest_log_entries_beyond_its_limit() {
         let mut entries = Entries::default();
         for index in 1..=100 {
-            entries.add(index, 1, &put(1, "a"), false);
+            entries.add(index, 1, &put(1, "a"), Origin::Startup);
         }
 
         assert_eq!(entries.kept.len(), ENTRIES_MAX);
