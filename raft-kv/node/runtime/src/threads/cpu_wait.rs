@@ -110,6 +110,8 @@ struct MeasurementPeriod {
     node_loop: ThreadTimes,
     /// The CPU time of all threads of the process.
     process_cpu_time: Duration,
+    /// The part of it that the measuring thread has used.
+    measuring_cpu_time: Duration,
 }
 
 impl MeasurementPeriod {
@@ -128,7 +130,11 @@ impl MeasurementPeriod {
     fn is_idle(&self, queued: Duration) -> bool {
         // Tolerate short stops, because even a healthy machine has a late timer now and then.
         let is_stopped = self.stopped > self.length / 4;
-        !is_stopped && self.process_cpu_time + queued < self.length / 50
+        // On a slow machine, the measurement alone would exceed the limit, and so never pause.
+        let work = self
+            .process_cpu_time
+            .saturating_sub(self.measuring_cpu_time);
+        !is_stopped && work + queued < self.length / 50
     }
 }
 
@@ -215,8 +221,13 @@ fn measure_period() -> MeasurementPeriod {
 
         let own = ThreadTimes::of(own_thread);
         let ended = Instant::now();
-        let queued = ThreadTimes::between(own_before, own).run_queue_time;
-        period.add_sleep(planned + platform::TIMER_SLACK, ended - began, queued);
+        let times = ThreadTimes::between(own_before, own);
+        period.add_sleep(
+            planned + platform::TIMER_SLACK,
+            ended - began,
+            times.run_queue_time,
+        );
+        period.measuring_cpu_time += times.cpu_time;
         own_before = own;
         began = ended;
     }
@@ -348,12 +359,12 @@ mod tests {
         let mut window = SlidingWindow::default();
         window.add(MeasurementPeriod {
             length: AVERAGING_WINDOW,
-            stopped: Duration::ZERO,
             node_loop: ThreadTimes {
                 cpu_time: Duration::from_millis(loop_ran),
                 run_queue_time: Duration::from_millis(loop_queued),
             },
             process_cpu_time: Duration::from_millis(process_ran),
+            ..MeasurementPeriod::default()
         });
         window.cpu_wait(cores)
     }
@@ -398,7 +409,8 @@ mod tests {
             let period = MeasurementPeriod {
                 length: MEASUREMENT_PERIOD,
                 stopped: ms(stopped),
-                process_cpu_time: ms(ran),
+                process_cpu_time: ms(ran) + ms(3),
+                measuring_cpu_time: ms(3),
                 ..MeasurementPeriod::default()
             };
             period.is_idle(ms(queued))
