@@ -115,9 +115,13 @@ impl History {
         });
 
         let key = |entry: &IndexEntry| self.indexed_change(run, entry).key().unwrap_or_default();
-        let start = index
-            .entries
-            .partition_point(|entry| key(entry) < keys.start());
+        let is_lower = |entry: &IndexEntry| key(entry) < keys.start();
+        // Each comparison is a cache miss, and many runs lie on one side of the range.
+        let start = match &*index.entries {
+            [first, ..] if !is_lower(first) => 0,
+            [.., last] if is_lower(last) => index.entries.len(),
+            entries => entries.partition_point(is_lower),
+        };
         let (lower, rest) = index.entries.split_at(start);
         let is_in_range = |entry: &IndexEntry| keys.contains(key(entry));
         // Most runs have no key of a narrow range, which one comparison shows.
