@@ -158,20 +158,21 @@ impl<'a> BlockWriter<'a> {
     /// Ends the unfinished block, compresses it if that saves enough, and puts a length block
     /// before it.
     pub(super) fn end_compressed_block(&mut self) -> io::Result<BlockLocation> {
-        let mut content = self.buffer.split_off(self.block_start);
+        let content = self.buffer.get(self.block_start..).unwrap_or_default();
         let length = content.len();
 
         let mut compressed_length = 0;
-        match (self.uncompressed_blocks_left == 0).then(|| lz4_flex::block::compress(&content)) {
-            Some(compressed)
+        match (self.uncompressed_blocks_left == 0).then(|| lz4_flex::block::compress(content)) {
+            Some(mut compressed)
                 if compressed.len() <= length - length / COMPRESSION_SAVING_MIN_DIVISOR =>
             {
                 compressed_length = compressed.len();
-                content = compressed;
-                content.resize(
+                compressed.resize(
                     compressed_length.max(length.div_ceil(COMPRESSION_RATIO_MAX)),
                     0,
                 );
+                self.buffer.truncate(self.block_start);
+                self.buffer.extend(compressed);
             }
             // Compression saved too little, so skip it for the next blocks. Their values are
             // probably encrypted or compressed too.
@@ -179,11 +180,21 @@ impl<'a> BlockWriter<'a> {
             None => self.uncompressed_blocks_left -= 1,
         }
 
-        let encoded_lengths = [length, compressed_length].map(|bytes| (bytes as u32).to_le_bytes());
-        let lengths = encoded_lengths.as_flattened();
-        self.write_block(&((content.len() + lengths.len()) as u64).to_le_bytes())?;
-        self.buffer.extend(content);
-        self.write_block(lengths)
+        let lengths = [length, compressed_length].map(|bytes| (bytes as u32).to_le_bytes());
+        self.buffer.extend(lengths.as_flattened());
+        self.insert_length_block();
+        self.end_block()
+    }
+
+    /// Puts a length block before the unfinished block.
+    fn insert_length_block(&mut self) {
+        let length = self.block_bytes().to_le_bytes();
+        let offset = self.written_bytes + self.block_start as u64;
+        let checksum = checksum(self.name_checksum, offset, &length);
+        let block = length.into_iter().chain(checksum);
+        self.buffer
+            .splice(self.block_start..self.block_start, block);
+        self.block_start += LENGTH_BLOCK_BYTES;
     }
 
     pub(super) fn end_block(&mut self) -> io::Result<BlockLocation> {
