@@ -15,11 +15,12 @@
 //! progress request.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{Header, KeyRange, KvError, Query, RequestError, Revision};
-use raft_kv_client::raw::{NO_KEYS, read, read_from_first_endpoint};
+use raft_kv_client::raw::{NO_KEYS, read};
 use raft_kv_client::{ReadError, WatchError};
 use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
@@ -89,10 +90,10 @@ pub(crate) async fn watch(
     Ok(())
 }
 
-/// A watch request that is ready to be served, with a header of the store that is at least as new
-/// as every response that this node had sent when the request arrived.
+/// A watch request that is ready to be served. Its response is at least as new as every response
+/// that this node had sent when the request arrived.
 struct PreparedRequest {
-    /// The store's header. None if the node does not serve stale reads at the moment.
+    /// The store's header. None for a cancellation, which reads nothing.
     header: Option<Header>,
     action: WatchAction,
 }
@@ -132,13 +133,7 @@ async fn prepare_request(
             };
             (Some(header), create)
         }
-        Some(RequestUnion::CancelRequest(request)) => {
-            let result = read_from_first_endpoint(&call.client, Query::new(NO_KEYS), false).await;
-            (
-                result.ok().map(|(header, _)| header),
-                WatchAction::Cancel(request.watch_id),
-            )
-        }
+        Some(RequestUnion::CancelRequest(request)) => (None, WatchAction::Cancel(request.watch_id)),
         Some(RequestUnion::ProgressRequest(_)) => (
             Some(call.local_header().await?),
             WatchAction::ReportProgress,
@@ -364,9 +359,10 @@ impl WatchStream {
             }
             WatchAction::Cancel(watch_id) => {
                 if self.feeds.remove_watch(watch_id) || self.ended_watch_ids.remove(&watch_id) {
-                    let canceled = WatchResponse::default();
+                    let sent = &self.sender.call.front_end.highest_sent_revision;
+                    let revision = sent.load(Ordering::Relaxed).max(header.revision);
                     self.sender
-                        .send_canceled(watch_id, header.revision, canceled)
+                        .send_canceled(watch_id, revision, WatchResponse::default())
                         .await;
                 }
             }
