@@ -71,7 +71,8 @@ impl<S: AsyncWrite + Unpin> RequestBatches<S> {
                 .extend(lock(&self.new_requests.0).drain(..));
             self.run_requests(cx);
 
-            let sent = poll_unconstrained(poll_fn(|cx| lock(&self.stream.0).poll_send(cx)), cx);
+            let sent =
+                poll_unconstrained(poll_fn(|cx| lock(&self.stream.0).poll_end_batch(cx)), cx);
             if has_ended || matches!(sent, Poll::Ready(Err(_))) {
                 Poll::Ready(())
             } else {
@@ -127,8 +128,14 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
 
         self.sent_bytes = 0;
         self.bytes.clear();
-        self.bytes.shrink_to(IDLE_BUFFER_BYTES_MAX);
         Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    /// Sends the rest of a batch, and frees the memory that a large response has needed.
+    fn poll_end_batch(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send(cx))?;
+        self.bytes.shrink_to(IDLE_BUFFER_BYTES_MAX);
+        Poll::Ready(Ok(()))
     }
 }
 
