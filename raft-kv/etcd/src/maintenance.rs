@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
 use raft_kv_api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
     Query, RevisionError, SetAlarm,
@@ -14,6 +15,7 @@ use raft_kv_client::raw::{
     NO_KEYS, admin, backup_from_first_endpoint, read_from_first_endpoint, status_with_header, write,
 };
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError, raw};
+use raft_node_client::PollPause;
 use raft_node_protocol::Availability;
 use raft_node_protocol::etcdctl_padding::etcd_padding;
 use sha2::{Digest, Sha256};
@@ -22,9 +24,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{
-    BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE_IN_PROGRESS, NO_LEADER,
-    NO_MAJORITY_FOR_BACKUP, NOT_DEFRAGMENTED, NOT_LEADER, STOPPING, Status, TRANSFER_TIMED_OUT,
-    UNEXPECTED_REPLY,
+    BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, MESSAGE_TOO_LARGE, NO_DOWNGRADE_IN_PROGRESS,
+    NO_LEADER, NO_MAJORITY_FOR_BACKUP, NOT_DEFRAGMENTED, NOT_LEADER, STOPPING, Status,
+    TRANSFER_TIMED_OUT, UNEXPECTED_REPLY,
 };
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -38,11 +40,13 @@ use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::put_delete_compact::{clamp_to_unsigned, to_etcd_key_value};
 use crate::range::{RangePages, ReadMode};
-use crate::response_body::ResponseMessages;
+use crate::response_body::{ResponseMessages, encode_first_message_part};
 use crate::{Call, ResponseSender, VERSION, spawn_stream};
 
-/// The interval at which a waiting call polls the status of this node.
+/// The longest pause of a waiting call between two polls of this node's status.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The field number of `SnapshotResponse::blob`.
+const BLOB_FIELD: u32 = 3;
 
 /// How long `Status` and `MemberList` wait for this node to catch up, before they check whether it
 /// is stuck.
@@ -66,12 +70,13 @@ pub(crate) async fn wait_for_status(
     client: &Client,
     is_reached: impl Fn(&NodeStatus) -> bool,
 ) -> Result<(Header, NodeStatus), Status> {
+    let mut pause = PollPause::up_to(STATUS_POLL_INTERVAL);
     loop {
         let (header, status) = local_status(client).await?;
         if is_reached(&status) {
             return Ok((header, status));
         }
-        sleep(STATUS_POLL_INTERVAL).await;
+        pause.wait().await;
     }
 }
 
@@ -302,13 +307,6 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<ResponseM
 }
 
 async fn send_backup(mut backup: BackupStream, replies: ResponseSender) -> Result<(), Status> {
-    let message = |blob, remaining_bytes| SnapshotResponse {
-        header: None,
-        remaining_bytes,
-        blob,
-        version: VERSION.to_owned(),
-    };
-
     let mut sha256 = Sha256::new();
     while let Some(chunk) = backup.next().await? {
         let hashed = chunk.clone();
@@ -319,14 +317,34 @@ async fn send_backup(mut backup: BackupStream, replies: ResponseSender) -> Resul
             sha256
         });
         // Send 1 as the remaining size, which is still unknown. Clients only compare it with 0.
-        replies.send(&message(chunk, 1)).await;
+        send_blob(&replies, chunk, 1).await?;
         sha256 = hashing.await.map_err(|_| STOPPING)?;
     }
 
     let mut trailer = etcd_padding(backup.received());
     sha256.update(&trailer);
     trailer.extend(sha256.finalize());
-    replies.send(&message(trailer.into(), 0)).await;
+    send_blob(&replies, trailer.into(), 0).await
+}
+
+/// Sends a `SnapshotResponse` with the blob as its last field, so that the blob is not copied.
+async fn send_blob(
+    replies: &ResponseSender,
+    blob: Bytes,
+    remaining_bytes: u64,
+) -> Result<(), Status> {
+    let mut blob_prefix = Vec::new();
+    encode_key(BLOB_FIELD, WireType::LengthDelimited, &mut blob_prefix);
+    encode_varint(blob.len() as u64, &mut blob_prefix);
+
+    let fields = SnapshotResponse {
+        remaining_bytes,
+        version: VERSION.to_owned(),
+        ..SnapshotResponse::default()
+    };
+    let first = encode_first_message_part(&fields, blob_prefix.len() + blob.len());
+    let chunks = [first.ok_or(MESSAGE_TOO_LARGE)?, blob_prefix.into(), blob];
+    replies.send_lazily(chunks.into_iter()).await;
     Ok(())
 }
 
