@@ -665,6 +665,11 @@ impl Call {
         self.sender_memory(&self.connection.memory_accounts.replies)
     }
 
+    /// Returns the sender's memory budget for the pages of large lists.
+    fn list_memory(&self) -> MessageMemory {
+        self.sender_memory(&self.connection.memory_accounts.lists)
+    }
+
     /// Returns the sender's memory budget for large messages of streams.
     fn stream_memory(&self) -> MessageMemory {
         self.sender_memory(&self.connection.memory_accounts.streams)

@@ -29,6 +29,8 @@ const READ_BYTES_PER_STALL_CHECK_MIN: u64 = 16 << 10;
 pub struct EtcdBudgets {
     requests: Arc<Budget>,
     replies: Arc<Budget>,
+    /// Only saves work, so nothing waits for it. Large lists would crowd others out of `replies`.
+    lists: Arc<Budget>,
     streams: Arc<Budget>,
 }
 
@@ -38,6 +40,7 @@ impl EtcdBudgets {
         Self {
             requests: node.add("etcd_requests", 512 << 20),
             replies: node.add("etcd_replies", 256 << 20),
+            lists: node.add("etcd_lists", 128 << 20),
             streams: node.add("etcd_streams", 1 << 30),
         }
     }
@@ -47,6 +50,7 @@ impl EtcdBudgets {
 pub(crate) struct ConnectionAccounts {
     pub(crate) requests: Account,
     pub(crate) replies: Account,
+    pub(crate) lists: Account,
     pub(crate) streams: Account,
     pub(crate) unread: Arc<UnreadMessageCounter>,
 }
@@ -56,6 +60,7 @@ impl ConnectionAccounts {
         Self {
             requests: Account::new(&budgets.requests),
             replies: Account::new(&budgets.replies),
+            lists: Account::new(&budgets.lists),
             streams: Account::new(&budgets.streams),
             unread: Arc::default(),
         }
@@ -109,6 +114,12 @@ pub(crate) struct MessageMemory {
 impl MessageMemory {
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
         let permit = self.account.try_take(bytes)?;
+        let unread = self.unread.clone();
+        Some(Reservation { permit, unread })
+    }
+
+    pub(crate) fn try_reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+        let permit = self.account.try_take_spare(bytes)?;
         let unread = self.unread.clone();
         Some(Reservation { permit, unread })
     }

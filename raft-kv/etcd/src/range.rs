@@ -1,8 +1,8 @@
 //! The `Range` and `RangeStream` methods. The store limits the size of its replies, and etcd does
 //! not. So a large response is read in pages, all at one revision.
 //!
-//! gRPC sends the length of a message first. So the pages of a very large response are read twice:
-//! to measure them, and to send them. The response is never in memory as a whole.
+//! gRPC sends the length of a message first. So all pages are read before any is sent, and those for
+//! which there is no memory are read a second time.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::error::{
     RANGE_STREAM_SORT_UNSUPPORTED, Status,
 };
 use crate::in_memory_results::{detach_from_pages, read_whole_result};
-use crate::memory_budgets::Reservation;
+use crate::memory_budgets::{MessageMemory, Reservation};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use crate::put_delete_compact::{range_response, to_etcd_key_value, to_query};
@@ -34,8 +34,6 @@ use crate::response_body::{
 use crate::unary_calls::{UnaryResponse, attach_reservation};
 use crate::{Call, ResponseSender, range_encoding, spawn_stream};
 
-/// The largest `Range` response in key order that is buffered. Larger ones are sent page by page.
-const BUFFERED_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The largest page: a reply of the store has 1 MiB, or one key-value.
 const PAGE_BYTES_MAX: usize = VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX;
 /// The most keys in the first message of a `RangeStream` that is served from memory, as in etcd.
@@ -116,6 +114,7 @@ impl ReadMode {
 }
 
 /// Reads the keys of a query in key order, one page (one reply of the store) at a time.
+#[derive(Clone)]
 pub(crate) struct RangePages {
     query: Query,
     mode: ReadMode,
@@ -340,31 +339,22 @@ async fn read_range(call: Call, query: Query, mode: ReadMode) -> Result<RangeRes
 }
 
 async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeResult, Status> {
-    let (mut kvs, permit) = pages.first_page(&call).await?;
+    let (kvs, permit) = pages.first_page(&call).await?;
     if pages.is_complete() {
         return Ok(buffered_result(&call, pages.build_reply(kvs)));
     }
 
-    let mut bytes = response_without_header(kvs.clone()).encoded_len();
-    while bytes <= BUFFERED_RESPONSE_BYTES_MAX
-        && let Some(page) = pages.next_page(&call).await?
-    {
-        bytes += response_without_header(page.clone()).encoded_len();
-        kvs.extend(page);
-    }
-
-    if bytes <= BUFFERED_RESPONSE_BYTES_MAX {
-        return Ok(buffered_result(&call, pages.build_reply(kvs)));
-    }
-    drop((kvs, permit));
+    let mut kept = KeptPages::new(call.list_memory(), &pages);
+    let mut bytes = kept.measure_and_keep(kvs, &pages);
+    drop(permit);
 
     // Take a permit for each page, so that shorter lists do not wait for the end of this one.
     loop {
         let _permit = call.acquire_large_read_permit().await;
-        let Some(page) = pages.next_page(&call).await? else {
+        let Some(kvs) = pages.next_page(&call).await? else {
             break;
         };
-        bytes += response_without_header(page).encoded_len();
+        bytes += kept.measure_and_keep(kvs, &pages);
         // Fail as soon as the response exceeds gRPC's limit of 4 GiB, without reading the rest.
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
     }
@@ -374,19 +364,65 @@ async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeRes
     let first = encode_first_message_part(&result, bytes).ok_or(MESSAGE_TOO_LARGE)?;
     let memory = call.reply_memory();
     let rest = spawn_stream(call, memory, 1, move |call, replies| async move {
-        send_pages(
-            &call,
-            &mut pages,
-            &replies,
-            response_without_header,
-            strip_grpc_prefix,
-        )
-        .await
+        for page in kept.encoded {
+            replies.send_encoded(page).await;
+        }
+        let encode = |kvs| {
+            let page = response_without_header(kvs);
+            let length = page.encoded_len();
+            encode_page(page, length)
+        };
+        send_pages(&call, &mut kept.rest, &replies, encode).await
     });
     Ok(RangeResult::Paged(ResponseMessages::OneInParts {
         first,
         rest,
     }))
+}
+
+/// The first pages of a response, which need not be read again when its length is known.
+struct KeptPages {
+    memory: MessageMemory,
+    encoded: Vec<Bytes>,
+    has_dropped_page: bool,
+    /// Reads the pages after the kept ones.
+    rest: RangePages,
+}
+
+impl KeptPages {
+    fn new(memory: MessageMemory, pages: &RangePages) -> Self {
+        let mut rest = pages.clone();
+        rest.rewind();
+        Self {
+            memory,
+            encoded: Vec::new(),
+            has_dropped_page: false,
+            rest,
+        }
+    }
+
+    /// Returns the encoded length of the page that `pages` has just read. Keeps the page if there is
+    /// memory for it, and for all pages before it.
+    fn measure_and_keep(&mut self, kvs: Vec<KeyValue>, pages: &RangePages) -> usize {
+        let page = response_without_header(kvs);
+        let length = page.encoded_len();
+
+        if !self.has_dropped_page
+            && let Some(memory) = self.memory.try_reserve_spare(length)
+        {
+            self.encoded
+                .push(memory.attach_to(encode_page(page, length)));
+            self.rest = pages.clone();
+        } else {
+            self.has_dropped_page = true;
+        }
+        length
+    }
+}
+
+/// Encodes a page as further fields of a `RangeResponse`. `length` must be its encoded length.
+fn encode_page(page: RangeResponse, length: usize) -> Bytes {
+    strip_grpc_prefix(range_encoding::encode_range_response(page, length))
 }
 
 /// Serves `RangeStream`. Only the last message has the header and the count.
@@ -430,8 +466,9 @@ pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Ra
 
     let memory = call.reply_memory();
     let messages = spawn_stream(call, memory, 1, move |call, replies| async move {
-        let page_message = |kvs| stream_message(response_without_header(kvs));
-        send_pages(&call, &mut pages, &replies, page_message, |encoded| encoded).await?;
+        let encode = |kvs| encode_grpc_message(&stream_message(response_without_header(kvs)));
+        pages.rewind();
+        send_pages(&call, &mut pages, &replies, encode).await?;
         let last = response_with_header(&call, pages.build_reply(Vec::new()));
         replies.send(&stream_message(last)).await;
         Ok(())
@@ -465,27 +502,23 @@ fn stream_message(response: RangeResponse) -> RangeStreamResponse {
     }
 }
 
-/// Reads and sends all pages from the first one on, as fast as the client receives them.
-async fn send_pages<M: Message>(
+/// Reads and sends the remaining pages, as fast as the client receives them.
+async fn send_pages(
     call: &Call,
     pages: &mut RangePages,
     replies: &ResponseSender,
-    message: impl Fn(Vec<KeyValue>) -> M,
-    chunk: fn(Bytes) -> Bytes,
+    encode: impl Fn(Vec<KeyValue>) -> Bytes,
 ) -> Result<(), Status> {
-    pages.rewind();
-    loop {
+    while !pages.is_complete() {
         // Reserve before taking the permit, because only clients that read can free this memory.
         let memory = replies.memory.reserve(PAGE_BYTES_MAX).await;
         let permit = call.acquire_large_read_permit().await;
-        let Some(kvs) = pages.next_page(call).await? else {
-            return Ok(());
-        };
+        let kvs = pages.next_page(call).await?.unwrap_or_default();
         drop(permit);
 
-        let encoded = memory.attach_to(encode_grpc_message(&message(kvs)));
-        replies.send_encoded(chunk(encoded)).await;
+        replies.send_encoded(memory.attach_to(encode(kvs))).await;
     }
+    Ok(())
 }
 
 /// Lets the store sort and filter. None if the query does neither, if its result exceeds one reply,

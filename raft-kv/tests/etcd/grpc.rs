@@ -404,13 +404,11 @@ async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
     }
 }
 
-/// Clients ignore a status in the middle of a message, but they retry after HTTP/2's
-/// `REFUSED_STREAM`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_that_a_compaction_interrupts_ends_with_refused_stream() {
+/// Begins a list of this many MiB, and compacts its revision before it reads the response.
+async fn list_beside_a_compaction(mib: usize) -> (crate::node_harness::Nodes, Call) {
     let (nodes, etcd) = single_node().await;
     let client = nodes.client();
-    for number in 0..16 {
+    for number in 0..mib {
         let put = client.put(format!("k{number}"), vec![0; 1 << 20]);
         put.await.unwrap();
     }
@@ -420,9 +418,27 @@ async fn a_list_that_a_compaction_interrupts_ends_with_refused_stream() {
         ..RangeRequest::default()
     };
     let mut grpc = Grpc::connect(&etcd.address).await;
-    let mut call = grpc.begin_unary("etcdserverpb.KV/Range", &all).await;
+    let call = grpc.begin_unary("etcdserverpb.KV/Range", &all).await;
+
     let revision = client.put("k0", "new").await.unwrap().revision;
     client.compact(revision).await.unwrap();
+    (nodes, call)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_list_that_fits_into_memory_is_read_only_once() {
+    let (_nodes, mut call) = list_beside_a_compaction(16).await;
+    let found: RangeResponse = call.next().await.unwrap();
+    assert_eq!(found.kvs.len(), 16);
+    assert!(found.kvs.iter().all(|kv| kv.value.len() == 1 << 20));
+}
+
+/// Clients ignore a status in the middle of a message, but they retry after HTTP/2's
+/// `REFUSED_STREAM`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_list_that_a_compaction_interrupts_ends_with_refused_stream() {
+    let (_nodes, mut call) = list_beside_a_compaction(70).await;
     let error = (&mut call.response_body).collect().await.unwrap_err();
     assert!(format!("{error:?}").contains("REFUSED_STREAM"), "{error:?}");
 }

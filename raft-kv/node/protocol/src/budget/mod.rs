@@ -178,6 +178,13 @@ impl Account {
         permit
     }
 
+    /// Like [`try_take`](Self::try_take), for memory that only saves work. A refusal does not count
+    /// as a shortage.
+    #[must_use]
+    pub fn try_take_spare(&self, bytes: usize) -> Option<Permit> {
+        lock(&self.connection.budget.state).grant(self, bytes)
+    }
+
     /// Reserves memory, and waits until enough is free. Connections that hold little are served
     /// first.
     #[expect(clippy::missing_panics_doc, reason = "only if an invariant is broken")]
