@@ -8,6 +8,7 @@ use std::time::Duration;
 use raft_kv_api::{Admin, AdminReply, Header, Kv, KvError, NodeStatus};
 use raft_net_tcp::Transport;
 use raft_node_client::LocalNode;
+pub use raft_node_client::PollPause;
 
 pub use crate::cluster_admin::backup_from_first_endpoint;
 pub use crate::lease::{all_leases, lease_request, ttl_minus_drift_margin};

@@ -12,10 +12,10 @@ use raft_kv_api::{
     Query, RevisionError, SetAlarm,
 };
 use raft_kv_client::raw::{
-    NO_KEYS, admin, backup_from_first_endpoint, read_from_first_endpoint, status_with_header, write,
+    NO_KEYS, PollPause, admin, backup_from_first_endpoint, read_from_first_endpoint,
+    status_with_header, write,
 };
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError, raw};
-use raft_node_client::PollPause;
 use raft_node_protocol::Availability;
 use raft_node_protocol::etcdctl_padding::etcd_padding;
 use sha2::{Digest, Sha256};
