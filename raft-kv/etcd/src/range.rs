@@ -34,6 +34,9 @@ use crate::response_body::{
 use crate::unary_calls::{UnaryResponse, attach_reservation};
 use crate::{Call, ResponseSender, range_encoding, spawn_stream};
 
+/// The most bytes that a list reads with one permit, so that short lists end one after the other.
+/// Then it queues again for each page, so that they do not wait for the end of a long one.
+const UNINTERRUPTED_BYTES_MAX: usize = 8 << 20;
 /// The largest page: a reply of the store has 1 MiB, or one key-value.
 const PAGE_BYTES_MAX: usize = VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX;
 /// The most keys in the first message of a `RangeStream` that is served from memory, as in etcd.
@@ -339,33 +342,32 @@ async fn read_range(call: Call, query: Query, mode: ReadMode) -> Result<RangeRes
 }
 
 async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeResult, Status> {
-    let (kvs, permit) = pages.first_page(&call).await?;
+    let (kvs, mut permit) = pages.first_page(&call).await?;
     if pages.is_complete() {
         return Ok(buffered_result(&call, pages.build_reply(kvs)));
     }
 
     let mut kept = KeptPages::new(call.list_memory(), &pages);
     let mut bytes = kept.measure_and_keep(kvs, &pages);
-    drop(permit);
-
-    // Take a permit for each page, so that shorter lists do not wait for the end of this one.
-    loop {
-        let _permit = call.acquire_large_read_permit().await;
-        let Some(kvs) = pages.next_page(&call).await? else {
-            break;
-        };
+    while let Some(kvs) = pages.next_page(&call).await? {
         bytes += kept.measure_and_keep(kvs, &pages);
         // Fail as soon as the response exceeds gRPC's limit of 4 GiB, without reading the rest.
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
+
+        if bytes > UNINTERRUPTED_BYTES_MAX {
+            drop(permit);
+            permit = call.acquire_large_read_permit().await;
+        }
     }
+    drop(permit);
 
     let result = response_with_header(&call, pages.build_reply(Vec::new()));
     // Encode the header and the count first. The pages follow as further fields of that message.
     let first = encode_first_message_part(&result, bytes).ok_or(MESSAGE_TOO_LARGE)?;
     let memory = call.reply_memory();
     let rest = spawn_stream(call, memory, 1, move |call, replies| async move {
-        for page in kept.encoded {
-            replies.send_encoded(page).await;
+        for (page, memory) in kept.encoded {
+            replies.send_encoded(memory.attach_to(page)).await;
         }
         let encode = |kvs| {
             let page = response_without_header(kvs);
@@ -383,7 +385,8 @@ async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeRes
 /// The first pages of a response, which need not be read again when its length is known.
 struct KeptPages {
     memory: MessageMemory,
-    encoded: Vec<Bytes>,
+    /// A page gets its reservation only when it is sent, because it counts as unread from then on.
+    encoded: Vec<(Bytes, Reservation)>,
     has_dropped_page: bool,
     /// Reads the pages after the kept ones.
     rest: RangePages,
@@ -404,14 +407,20 @@ impl KeptPages {
     /// Returns the encoded length of the page that `pages` has just read. Keeps the page if there is
     /// memory for it, and for all pages before it.
     fn measure_and_keep(&mut self, kvs: Vec<KeyValue>, pages: &RangePages) -> usize {
+        // A filter may leave nothing of a page, and clients reject many empty HTTP/2 frames.
+        if kvs.is_empty() {
+            if !self.has_dropped_page {
+                self.rest = pages.clone();
+            }
+            return 0;
+        }
         let page = response_without_header(kvs);
         let length = page.encoded_len();
 
         if !self.has_dropped_page
             && let Some(memory) = self.memory.try_reserve_spare(length)
         {
-            self.encoded
-                .push(memory.attach_to(encode_page(page, length)));
+            self.encoded.push((encode_page(page, length), memory));
             self.rest = pages.clone();
         } else {
             self.has_dropped_page = true;
@@ -516,7 +525,9 @@ async fn send_pages(
         let kvs = pages.next_page(call).await?.unwrap_or_default();
         drop(permit);
 
-        replies.send_encoded(memory.attach_to(encode(kvs))).await;
+        if !kvs.is_empty() {
+            replies.send_encoded(memory.attach_to(encode(kvs))).await;
+        }
     }
     Ok(())
 }

@@ -443,6 +443,33 @@ async fn a_list_that_a_compaction_interrupts_ends_with_refused_stream() {
     assert!(format!("{error:?}").contains("REFUSED_STREAM"), "{error:?}");
 }
 
+/// The HTTP/2 library of this client closes its connection after a hundred empty frames.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn pages_that_a_filter_empties_are_not_sent() {
+    let (nodes, etcd) = single_node().await;
+    let client = nodes.client();
+    for number in 0..120 {
+        let put = client.put(format!("k{number:03}"), vec![0; 600 << 10]);
+        put.await.unwrap();
+    }
+    let oldest = RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        max_mod_revision: 4,
+        ..RangeRequest::default()
+    };
+
+    let mut grpc = Grpc::connect(&etcd.address).await;
+    for _ in 0..2 {
+        let mut call = grpc.begin_unary("etcdserverpb.KV/Range", &oldest).await;
+        let found: RangeResponse = call.next().await.unwrap();
+        assert_eq!(found.kvs.len(), 3);
+        assert!(call.next::<RangeResponse>().await.is_none());
+        assert_eq!(call.headers["grpc-status"], "0");
+    }
+}
+
 /// The unread responses exhaust the memory budget for responses. Further lists that wait for it
 /// must not block writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
