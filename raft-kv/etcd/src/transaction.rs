@@ -43,11 +43,13 @@ const TOTAL_OPERATIONS_MAX: usize = 4096;
 pub(crate) fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
     let mut transactions = vec![transaction];
     let mut operation_count = 0;
+    // If the outermost transaction alone has too many, it exceeds etcd's limit too.
+    let mut error = TOO_MANY_OPERATIONS;
     while let Some(mut transaction) = transactions.pop() {
         while let Some((_, mut operation)) = take_protobuf_field(&mut transaction) {
             operation_count += 1;
             if operation_count > TOTAL_OPERATIONS_MAX {
-                return Err(TOO_MANY_NESTED_OPERATIONS);
+                return Err(error);
             }
             while let Some((field, nested)) = take_protobuf_field(&mut operation) {
                 // Field 4 of a step is `request_txn`. In a comparison, field 4 is a number.
@@ -56,6 +58,7 @@ pub(crate) fn check_operation_count(transaction: &[u8]) -> Result<(), Status> {
                 }
             }
         }
+        error = TOO_MANY_NESTED_OPERATIONS;
     }
     Ok(())
 }
@@ -590,10 +593,7 @@ mod tests {
                 Ok(())
             );
             let too_many = field.repeat(TOTAL_OPERATIONS_MAX + 1);
-            assert_eq!(
-                check_operation_count(&too_many),
-                Err(TOO_MANY_NESTED_OPERATIONS)
-            );
+            assert_eq!(check_operation_count(&too_many), Err(TOO_MANY_OPERATIONS));
             // The same elements also count inside a nested transaction.
             let mut nested = Vec::new();
             for tag in [4, 3] {

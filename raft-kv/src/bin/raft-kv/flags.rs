@@ -253,8 +253,8 @@ pub(crate) struct ServeFlags {
     /// of a load balancer
     #[arg(long, value_name = "HOST,…", env = "RAFT_KV_HTTP_HOSTS")]
     pub(crate) http_hosts: Option<String>,
-    /// Minimum time without a leader before a follower starts an election; a dead leader is replaced
-    /// after 30 % of this time, but no sooner than 300 ms
+    /// Minimum time without a leader before a follower starts an election; a silent leader is
+    /// replaced after 30 % of this time, but no sooner than 300 ms
     #[arg(
         long,
         value_name = "TIME",
