@@ -1,6 +1,6 @@
 //! The gRPC errors of the etcd API, and conversions from the errors of the client library. etcd's
-//! clients compare codes and texts, so both match etcd's. A limit that etcd lacks is named after
-//! etcd's text for the nearest limit.
+//! clients compare codes and texts, so both match etcd's. For a limit that etcd lacks, the error
+//! begins with etcd's text for a similar limit, and then names ours.
 
 use std::borrow::Cow;
 

@@ -385,7 +385,7 @@ async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeRes
 /// The first pages of a response, which need not be read again when its length is known.
 struct KeptPages {
     memory: MessageMemory,
-    /// A page gets its reservation only when it is sent, because it counts as unread from then on.
+    /// A reservation is attached only when its page is sent, because that marks the page as unread.
     encoded: Vec<(Bytes, Reservation)>,
     has_dropped_page: bool,
     /// Reads the pages after the kept ones.
