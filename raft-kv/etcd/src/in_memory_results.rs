@@ -5,7 +5,9 @@ use raft_kv_api::{Header, KeyValue, Query, QueryReply, SortBy};
 
 use crate::Call;
 use crate::error::{READ_TOO_LARGE, Status};
-use crate::range::{RangePages, ReadMode, make_compaction_retryable, try_sort_and_filter_in_store};
+use crate::range::{make_compaction_retryable, try_sort_and_filter_in_store};
+use crate::range_pages::RangePages;
+use crate::read_mode::ReadMode;
 
 /// The limit on a response that has to be in memory as a whole, in bytes of keys and values.
 pub(crate) const IN_MEMORY_RESULT_BYTES_MAX: usize = 64 << 20;

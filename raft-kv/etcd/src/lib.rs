@@ -33,6 +33,8 @@ pub mod proto;
 mod put_delete_compact;
 mod range;
 mod range_encoding;
+mod range_pages;
+mod read_mode;
 mod request_batches;
 mod request_body;
 mod response_body;
@@ -78,7 +80,7 @@ use memory_budgets::{
     ConnectionAccounts, MessageMemory, OPEN_REQUEST_MEMORY_BYTES, OPEN_STREAM_MEMORY_BYTES,
 };
 use proto::etcdserverpb::ResponseHeader;
-use range::ReadMode;
+use read_mode::ReadMode;
 use request_body::RequestReader;
 use response_body::{ResponseMessages, WireFormat};
 use streaming_calls::{ResponseSender, spawn_stream};

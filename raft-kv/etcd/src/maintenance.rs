@@ -39,7 +39,8 @@ use crate::proto::etcdserverpb::{
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::put_delete_compact::{clamp_to_unsigned, to_etcd_key_value};
-use crate::range::{RangePages, ReadMode};
+use crate::range_pages::RangePages;
+use crate::read_mode::ReadMode;
 use crate::response_body::{ResponseMessages, encode_first_message_part};
 use crate::{Call, ResponseSender, VERSION, spawn_stream};
 

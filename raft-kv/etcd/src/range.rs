@@ -1,32 +1,28 @@
-//! The `Range` and `RangeStream` methods. The store limits the size of its replies, and etcd does
-//! not. So a large response is read in pages, all at one revision.
+//! The `Range` and `RangeStream` methods.
 //!
-//! gRPC sends the length of a message first. So all pages are read before any is sent, and those for
-//! which there is no memory are read a second time.
-
-use std::time::Duration;
+//! gRPC sends the length of a message first. So all pages are read before any is sent, and those
+//! for which there is no memory are read a second time.
 
 use bytes::Bytes;
 use prost::Message;
 use raft_kv_api::{
-    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, RequestError, RevisionError,
-    SortBy, VALUE_BYTES_MAX,
+    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, RequestError, SortBy,
+    VALUE_BYTES_MAX,
 };
-use raft_kv_client::raw::{Readable, read, read_from_first_endpoint};
-use raft_kv_client::{Client, ReadError};
-use raft_node_protocol::Availability;
-use tokio::sync::{SemaphorePermit, mpsc};
-use tokio::time::Instant;
+use raft_kv_client::ReadError;
+use tokio::sync::mpsc;
 
 use crate::error::{
     COMPACTED, COMPACTED_DURING_READ, MESSAGE_TOO_LARGE, RANGE_STREAM_FILTER_UNSUPPORTED,
     RANGE_STREAM_SORT_UNSUPPORTED, Status,
 };
-use crate::in_memory_results::{detach_from_pages, read_whole_result};
+use crate::in_memory_results::read_whole_result;
 use crate::memory_budgets::{MessageMemory, Reservation};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use crate::put_delete_compact::{range_response, to_etcd_key_value, to_query};
+use crate::range_pages::RangePages;
+use crate::read_mode::ReadMode;
 use crate::response_body::{
     GRPC_PREFIX_BYTES, MessageChunks, ResponseMessages, encode_first_message_part,
     encode_grpc_message, put_grpc_message, strip_grpc_prefix,
@@ -34,235 +30,15 @@ use crate::response_body::{
 use crate::unary_calls::{UnaryResponse, attach_reservation};
 use crate::{Call, ResponseSender, range_encoding, spawn_stream};
 
-/// The most bytes that a list reads with one permit, so that short lists end one after the other.
-/// Then it queues again for each page, so that they do not wait for the end of a long one.
-const UNINTERRUPTED_BYTES_MAX: usize = 8 << 20;
+/// The most pages after the first of a list that is sent as a whole. Longer lists are sent in
+/// parts, so a stop of the node or a compaction can end them midway.
+const WHOLE_LIST_PAGES_MAX: usize = 8;
 /// The largest page: a reply of the store has 1 MiB, or one key-value.
 const PAGE_BYTES_MAX: usize = VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX;
 /// The most keys in the first message of a `RangeStream` that is served from memory, as in etcd.
 const FIRST_MESSAGE_KEYS_MAX: usize = 10;
 /// The bytes of keys and values at which a later message of a `RangeStream` is full.
 const STREAM_MESSAGE_BYTES: usize = 1 << 20;
-/// How long a stale read waits until this node has applied what its clients have seen.
-const STALE_READ_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long this node may take to read a page, before another node is asked.
-const LOCAL_PAGE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The consistency of a read, which decides which node serves it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadMode {
-    /// This node serves the read once it has applied the leader's commit index. If it lags, the
-    /// leader does.
-    Linearizable,
-    /// This node serves the read if it can, because it may be partitioned from the other nodes.
-    Stale,
-    /// Only this node serves the read, from its local state.
-    LocalOnly,
-}
-
-impl ReadMode {
-    fn for_request(request: &RangeRequest) -> Self {
-        if request.serializable {
-            Self::Stale
-        } else {
-            Self::Linearizable
-        }
-    }
-
-    pub(crate) async fn read<R: Readable>(
-        self,
-        call: &Call,
-        query: R,
-    ) -> Result<(Header, R::Reply), ReadError> {
-        match self {
-            Self::Linearizable => read(&call.client, query, false).await,
-            // Box these futures, so that they do not enlarge the future of every read.
-            Self::LocalOnly => Box::pin(read_from_first_endpoint(&call.client, query, true)).await,
-            Self::Stale => Box::pin(Self::read_stale(call, &call.client, query)).await,
-        }
-    }
-
-    /// Executes a [`ReadMode::Stale`] read. `local` has the timeout for this node, after which any
-    /// node is asked.
-    pub(crate) async fn read_stale<R: Readable>(
-        call: &Call,
-        local: &Client,
-        query: R,
-    ) -> Result<(Header, R::Reply), ReadError> {
-        // Until this node has caught up, read linearizably: another follower may be behind what
-        // this node had served before its restart.
-        if call.availability() != Availability::Serving {
-            tokio::select! {
-                result = read(&call.client, query.clone(), false) => return result,
-                Ok(()) = call.wait_until_readable() => {}
-            }
-        }
-
-        // The leader may have acknowledged a write that this node applies a moment later. The
-        // client expects to read that write.
-        let short_deadline_client = call.client.until(
-            call.effective_deadline
-                .min(Instant::now() + STALE_READ_APPLY_TIMEOUT),
-        );
-        for (client, has_seen) in [(&short_deadline_client, true), (local, false)] {
-            match read_from_first_endpoint(client, query.clone(), has_seen).await {
-                // Fall back to any node, because this one may not know the sender's permissions
-                // yet.
-                Err(ReadError::Unavailable(_)) => {}
-                result => return result,
-            }
-        }
-        read(&call.client, query, true).await
-    }
-}
-
-/// Reads the keys of a query in key order, one page (one reply of the store) at a time.
-#[derive(Clone)]
-pub(crate) struct RangePages {
-    query: Query,
-    mode: ReadMode,
-    /// The header and the count of the first page. A client can watch the keys from its revision
-    /// on.
-    first_header_and_count: Option<(Header, u64)>,
-    /// Whether to ask this node first for further pages.
-    prefers_local_node: bool,
-    /// The keys that are not read yet.
-    remaining_keys: Option<KeyRange>,
-    returned_count: u64,
-    /// Whether the limit has left out keys.
-    has_more: bool,
-}
-
-impl RangePages {
-    pub(crate) fn new(query: Query, mode: ReadMode) -> Self {
-        Self {
-            remaining_keys: Some(query.keys.clone()),
-            query,
-            mode,
-            first_header_and_count: None,
-            prefers_local_node: mode != ReadMode::LocalOnly,
-            returned_count: 0,
-            has_more: false,
-        }
-    }
-
-    /// Reads the next page. None after the last page.
-    pub(crate) async fn next_page(&mut self, call: &Call) -> Result<Option<Vec<KeyValue>>, Status> {
-        let Some(keys) = self.remaining_keys.take() else {
-            return Ok(None);
-        };
-
-        let remaining_limit =
-            (self.query.limit != 0).then(|| self.query.limit - self.returned_count);
-        // The store filters only a limited number of keys, so the front end applies the filters.
-        let is_filtered = self.query.scans_whole_range();
-        let reverse = self.query.is_key_order_reversed();
-        let page_query = Query {
-            limit: match remaining_limit {
-                Some(remaining_limit) if !is_filtered => remaining_limit,
-                // A limit of 0 means no limit.
-                _ => 0,
-            },
-            keys_only: self.query.keys_only,
-            count_only: self.query.count_only,
-            reverse,
-            revision: self.query.revision,
-            ..Query::new(keys.clone())
-        };
-        let QueryReply { mut kvs, more, .. } = self.read_page(call, page_query).await?;
-        if more && let Some(last) = kvs.last() {
-            self.remaining_keys = Some(keys.after(&last.key, reverse));
-        }
-
-        if is_filtered {
-            let query = &self.query;
-            kvs.retain(|kv| query.is_within_bounds(kv.create_revision, kv.mod_revision));
-            detach_from_pages(&mut kvs);
-        }
-
-        match remaining_limit {
-            Some(remaining_limit) if kvs.len() as u64 > remaining_limit => {
-                kvs.truncate(usize::try_from(remaining_limit).unwrap_or(usize::MAX));
-                self.remaining_keys = None;
-                self.has_more = true;
-            }
-            // With a filter, only another matching key shows that there are more.
-            Some(remaining_limit) if kvs.len() as u64 == remaining_limit && !is_filtered => {
-                self.has_more = self.remaining_keys.take().is_some();
-            }
-            _ => {}
-        }
-        self.returned_count += kvs.len() as u64;
-        Ok(Some(kvs))
-    }
-
-    async fn read_page(&mut self, call: &Call, page_query: Query) -> Result<QueryReply, ReadError> {
-        // Read further pages from this node, since a revision is the same on every node.
-        if self.first_header_and_count.is_some() && self.prefers_local_node {
-            let client = call.client.timeout(LOCAL_PAGE_TIMEOUT);
-            let mut result = read_from_first_endpoint(&client, page_query.clone(), false).await;
-            if let Err(ReadError::Revision(RevisionError::Future { .. })) = result {
-                result = read_from_first_endpoint(&client, page_query.clone(), true).await;
-            }
-            match result {
-                Ok((_, reply)) => return Ok(reply),
-                // Stop asking this node: it is behind, or has a shorter history than the others.
-                Err(_) => self.prefers_local_node = false,
-            }
-        }
-
-        let (header, reply) = self.mode.read(call, page_query).await?;
-        self.first_header_and_count
-            .get_or_insert((header, reply.count));
-        // Pin the revision, because all pages must show the same state.
-        if self.query.revision == 0 {
-            self.query.revision = header.revision;
-        }
-        Ok(reply)
-    }
-
-    /// Reads the first page. If more pages follow, also acquires a permit for a large read. If it
-    /// has to wait for the permit, it drops the page, rewinds, and returns no keys.
-    pub(crate) async fn first_page<'a>(
-        &mut self,
-        call: &'a Call,
-    ) -> Result<(Vec<KeyValue>, Option<SemaphorePermit<'a>>), Status> {
-        let kvs = self.next_page(call).await?.unwrap_or_default();
-        if self.is_complete() {
-            return Ok((kvs, None));
-        }
-        if let Some(permit) = call.try_acquire_large_read_permit() {
-            return Ok((kvs, Some(permit)));
-        }
-
-        drop(kvs);
-        self.rewind();
-        Ok((Vec::new(), call.acquire_large_read_permit().await))
-    }
-
-    /// Returns the revision of all pages. Valid after the first page is read.
-    pub(crate) fn revision(&self) -> u64 {
-        self.query.revision
-    }
-
-    fn is_complete(&self) -> bool {
-        self.remaining_keys.is_none()
-    }
-
-    /// Restarts at the first page, at the same revision.
-    fn rewind(&mut self) {
-        self.remaining_keys = Some(self.query.keys.clone());
-        self.returned_count = 0;
-        self.has_more = false;
-    }
-
-    /// Builds the reply from these keys, after all pages are read.
-    pub(crate) fn build_reply(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
-        let (header, count) = self.first_header_and_count.unwrap_or_default();
-        let more = self.has_more;
-        (header, QueryReply { kvs, count, more })
-    }
-}
 
 /// The response to `Range` or `RangeStream`.
 pub(crate) enum RangeResult {
@@ -342,24 +118,26 @@ async fn read_range(call: Call, query: Query, mode: ReadMode) -> Result<RangeRes
 }
 
 async fn read_in_key_order(call: Call, mut pages: RangePages) -> Result<RangeResult, Status> {
-    let (kvs, mut permit) = pages.first_page(&call).await?;
+    let (mut kvs, permit) = pages.first_page(&call).await?;
+    for _ in 0..WHOLE_LIST_PAGES_MAX {
+        kvs.extend(pages.next_page(&call).await?.unwrap_or_default());
+    }
     if pages.is_complete() {
         return Ok(buffered_result(&call, pages.build_reply(kvs)));
     }
 
     let mut kept = KeptPages::new(call.list_memory(), &pages);
     let mut bytes = kept.measure_and_keep(kvs, &pages);
-    while let Some(kvs) = pages.next_page(&call).await? {
+    drop(permit);
+
+    while !pages.is_complete() {
+        // Take a permit for each page, so that shorter lists do not wait for the end of this one.
+        let _permit = call.acquire_large_read_permit().await;
+        let kvs = pages.next_page(&call).await?.unwrap_or_default();
         bytes += kept.measure_and_keep(kvs, &pages);
         // Fail as soon as the response exceeds gRPC's limit of 4 GiB, without reading the rest.
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
-
-        if bytes > UNINTERRUPTED_BYTES_MAX {
-            drop(permit);
-            permit = call.acquire_large_read_permit().await;
-        }
     }
-    drop(permit);
 
     let result = response_with_header(&call, pages.build_reply(Vec::new()));
     // Encode the header and the count first. The pages follow as further fields of that message.
@@ -404,8 +182,8 @@ impl KeptPages {
         }
     }
 
-    /// Returns the encoded length of the page that `pages` has just read. Keeps the page if there is
-    /// memory for it, and for all pages before it.
+    /// Returns the encoded length of the page that `pages` has just read. Keeps the page if there
+    /// is memory for it, and for all pages before it.
     fn measure_and_keep(&mut self, kvs: Vec<KeyValue>, pages: &RangePages) -> usize {
         // A filter may leave nothing of a page, and clients reject many empty HTTP/2 frames.
         if kvs.is_empty() {

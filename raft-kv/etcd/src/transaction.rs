@@ -29,7 +29,8 @@ use crate::proto::etcdserverpb::{
 use crate::put_delete_compact::{
     delete_command, put_command, range_response, to_etcd_key_value, to_key_range, to_query,
 };
-use crate::range::{ReadMode, make_compaction_retryable};
+use crate::range::make_compaction_retryable;
+use crate::read_mode::ReadMode;
 
 /// The most comparisons of a transaction, and the most steps in each of its branches.
 const OPERATIONS_MAX: usize = 128;

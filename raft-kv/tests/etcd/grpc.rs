@@ -404,30 +404,37 @@ async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
     }
 }
 
-/// Begins a list of this many MiB, and compacts its revision before it reads the response.
-async fn list_beside_a_compaction(mib: usize) -> (crate::node_harness::Nodes, Call) {
+/// Begins lists of these sizes in MiB, in this order, and compacts their revision before it reads the
+/// responses.
+async fn lists_beside_a_compaction<const N: usize>(
+    mibs: [i64; N],
+) -> (crate::node_harness::Nodes, [Call; N]) {
     let (nodes, etcd) = single_node().await;
     let client = nodes.client();
-    for number in 0..mib {
+    for number in 0..mibs.into_iter().max().unwrap() {
         let put = client.put(format!("k{number}"), vec![0; 1 << 20]);
         put.await.unwrap();
     }
-    let all = RangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        ..RangeRequest::default()
-    };
     let mut grpc = Grpc::connect(&etcd.address).await;
-    let call = grpc.begin_unary("etcdserverpb.KV/Range", &all).await;
+    let mut calls = Vec::new();
+    for limit in mibs {
+        let list = RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            limit,
+            ..RangeRequest::default()
+        };
+        calls.push(grpc.begin_unary("etcdserverpb.KV/Range", &list).await);
+    }
 
     let revision = client.put("k0", "new").await.unwrap().revision;
     client.compact(revision).await.unwrap();
-    (nodes, call)
+    (nodes, calls.try_into().ok().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_list_that_fits_into_memory_is_read_only_once() {
-    let (_nodes, mut call) = list_beside_a_compaction(16).await;
+    let (_nodes, [mut call]) = lists_beside_a_compaction([16]).await;
     let found: RangeResponse = call.next().await.unwrap();
     assert_eq!(found.kvs.len(), 16);
     assert!(found.kvs.iter().all(|kv| kv.value.len() == 1 << 20));
@@ -438,9 +445,18 @@ async fn a_list_that_fits_into_memory_is_read_only_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_list_that_a_compaction_interrupts_ends_with_refused_stream() {
-    let (_nodes, mut call) = list_beside_a_compaction(70).await;
+    let (_nodes, [mut call]) = lists_beside_a_compaction([70]).await;
     let error = (&mut call.response_body).collect().await.unwrap_err();
     assert!(format!("{error:?}").contains("REFUSED_STREAM"), "{error:?}");
+}
+
+/// The long list takes all memory that its connection may have for the pages of lists.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_compaction_never_interrupts_a_short_list() {
+    let (_nodes, [_long, mut short]) = lists_beside_a_compaction([70, 7]).await;
+    let found: RangeResponse = short.next().await.unwrap();
+    assert_eq!(found.kvs.len(), 7);
 }
 
 /// The HTTP/2 library of this client closes its connection after a hundred empty frames.
@@ -477,8 +493,8 @@ async fn pages_that_a_filter_empties_are_not_sent() {
 async fn unread_lists_block_no_write() {
     let (nodes, etcd) = single_node().await;
     let client = nodes.client();
-    for number in 0..6 {
-        let put = client.put(format!("k{number}"), vec![0; 3 << 19]);
+    for number in 0..10 {
+        let put = client.put(format!("k{number}"), vec![0; 1 << 20]);
         put.await.unwrap();
     }
     let all = RangeRequest {
