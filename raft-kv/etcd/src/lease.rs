@@ -9,6 +9,7 @@ use raft_kv_api::{
 };
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{all_leases, lease_request, write};
+use tokio::time::{Instant, sleep_until};
 
 use crate::error::{
     NO_SUCH_LEASE, READ_TOO_LARGE, Status, TOO_MANY_REQUESTS, TTL_TOO_LARGE, UNEXPECTED_REPLY,
@@ -20,9 +21,10 @@ use crate::proto::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use crate::put_delete_compact::clamp_to_unsigned;
+use crate::renewal_rounds::{RenewalPattern, Renewer};
 use crate::stream_outbox::Outbox;
 use crate::stream_pipeline::Pipeline;
-use crate::{Call, RequestReader, ResponseSender};
+use crate::{Call, RequestReader, ResponseSender, lock};
 
 /// The shortest time to live in etcd, in seconds.
 const TTL_SECONDS_MIN: i64 = 2;
@@ -90,7 +92,15 @@ pub(crate) async fn keep_alive(
     replies: ResponseSender,
 ) -> Result<(), Status> {
     let mut outbox = Outbox::new(replies, &requests);
-    let start = |request: LeaseKeepAliveRequest| renew(&call, request.id);
+    let mut pattern = RenewalPattern::default();
+    let start = |request: LeaseKeepAliveRequest, running| {
+        let now = Instant::now();
+        let round_start = match pattern.record(request.id, now, running) {
+            Renewer::Scheduled => lock(&call.front_end.renewal_rounds).join(now),
+            Renewer::Sequential => None,
+        };
+        renew(&call, request.id, round_start)
+    };
     let mut renewals = Pipeline::new(&call, requests, start);
 
     let result = loop {
@@ -114,9 +124,17 @@ pub(crate) async fn keep_alive(
     result
 }
 
-/// Renews one lease. If the lease is gone, the response has a time to live of 0, and its header
-/// needs a separate read of the store.
-async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+/// Renews one lease, at the start of its round if it has one. If the lease is gone, the response
+/// has a time to live of 0, and its header needs a separate read of the store.
+async fn renew(
+    call: &Call,
+    id: i64,
+    round_start: Option<Instant>,
+) -> Result<LeaseKeepAliveResponse, Status> {
+    if let Some(round_start) = round_start {
+        sleep_until(round_start).await;
+    }
+
     let lease = id.cast_unsigned();
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),

@@ -35,6 +35,7 @@ mod range;
 mod range_encoding;
 mod range_pages;
 mod read_mode;
+mod renewal_rounds;
 mod request_batches;
 mod request_body;
 mod response_body;
@@ -81,6 +82,7 @@ use memory_budgets::{
 };
 use proto::etcdserverpb::ResponseHeader;
 use read_mode::ReadMode;
+use renewal_rounds::RenewalRounds;
 use request_body::RequestReader;
 use response_body::{ResponseMessages, WireFormat};
 use streaming_calls::{ResponseSender, spawn_stream};
@@ -157,6 +159,7 @@ pub struct FrontEnd {
     /// The highest revision sent in a response header. A new watch gets no event up to it.
     highest_sent_revision: AtomicU64,
     large_read_permits: Semaphore,
+    renewal_rounds: Mutex<RenewalRounds>,
     feed_sharing_permits: Arc<Semaphore>,
     password_hashing: password::PasswordHashing,
     /// This node has applied all changes of users from before this time. Locked while it catches
@@ -321,6 +324,7 @@ impl FrontEnd {
             highest_sent_term: AtomicU64::new(0),
             highest_sent_revision: AtomicU64::new(0),
             large_read_permits: Semaphore::new(CONCURRENT_LARGE_READS_MAX),
+            renewal_rounds: Mutex::default(),
             feed_sharing_permits: Arc::new(Semaphore::new(watch_feeds::FEED_SHARING_WATCHES_MAX)),
             password_hashing: password::PasswordHashing::new(),
             users_synced_at: tokio::sync::Mutex::new(None),

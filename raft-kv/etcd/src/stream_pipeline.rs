@@ -19,7 +19,8 @@ use crate::request_body::RequestReader;
 /// Other connections wait for at most that many.
 pub(crate) const PIPELINED_REQUESTS_MAX: usize = 4096;
 
-/// Executes the requests of one stream concurrently. `start` creates the future for a request.
+/// Executes the requests of one stream concurrently. `start` creates the future for a request,
+/// and is told how many others are in progress.
 pub(crate) struct Pipeline<R, S, F: Future> {
     requests: RequestReader,
     start: S,
@@ -38,7 +39,7 @@ pub(crate) struct Pipeline<R, S, F: Future> {
 impl<R, S, F, T> Pipeline<R, S, F>
 where
     R: Message + Default,
-    S: FnMut(R) -> F,
+    S: FnMut(R, usize) -> F,
     F: Future<Output = Result<T, Status>>,
 {
     pub(crate) fn new(call: &Call, requests: RequestReader, start: S) -> Self {
@@ -112,7 +113,8 @@ where
 
         if is_first || reservation.is_some() {
             self.reservations.push_back(reservation);
-            self.running.push_back((self.start)(request));
+            let future = (self.start)(request, self.running.len());
+            self.running.push_back(future);
         } else {
             self.waiting_request = Some(request);
         }

@@ -68,7 +68,9 @@ pub(crate) async fn watch(
 
     // Prepare requests in a pipeline, so that a wait for the leader delays no events of other
     // watches.
-    let mut requests = Pipeline::new(&call, requests, |request| prepare_request(&call, request));
+    let mut requests = Pipeline::new(&call, requests, |request, _| {
+        prepare_request(&call, request)
+    });
     let mut has_requests = true;
     let mut ready_feeds = Vec::new();
 
