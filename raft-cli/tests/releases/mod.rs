@@ -3,8 +3,7 @@
 //! `fixtures` has a folder for each release, and in it one for each kind of state. A fixture has a
 //! data directory with a snapshot and later entries, a backup, and that release's replies to reads
 //! of their content. This commit must give the same replies. If it does not, change the code, and
-//! never the fixture. `docs/reference/compatibility.md` says how to add the fixtures of a new
-//! release.
+//! never the fixture. `CONTRIBUTING.md` says how to add the fixtures of a new release.
 
 mod database;
 mod fixture;
@@ -29,7 +28,7 @@ fn released_fixtures(name: &str) -> Vec<Fixture> {
         let has_fixtures = releases.contains(&fixtures_folder().join(version));
         assert!(
             has_fixtures,
-            "add the fixtures of {version}: see docs/reference/compatibility.md"
+            "add the fixtures of {version}: see CONTRIBUTING.md"
         );
     }
 

@@ -49,10 +49,10 @@ fn script(page: &Path) -> String {
 fn the_commands_in_the_operations_guide_work() {
     let _ports = lock_default_ports();
     let docs = workspace_root().join("docs");
-    let index = docs.join("operations/README.md");
+    let index = docs.join("operations/install.md");
     let users = docs.join("operations/users.md");
 
-    // Each page begins with the cluster that the index starts. The page on users starts its own.
+    // Each page begins with the cluster that install.md starts. The page on users starts its own.
     let mut output = String::new();
     for page in fs::read_dir(docs.join("operations")).unwrap() {
         let page = page.unwrap().path();
@@ -73,7 +73,7 @@ fn the_commands_in_the_operations_guide_work() {
 fn a_rehearsal_from_a_backup_or_copied_disks_is_isolated_from_the_original() {
     let _ports = lock_default_ports();
     let guide = workspace_root().join("docs/operations");
-    let start_original = script(&guide.join("README.md"));
+    let start_original = script(&guide.join("install.md"));
 
     let page = fs::read_to_string(guide.join("backups.md")).unwrap();
     let section = page

@@ -89,7 +89,7 @@ first_day() {
   has_lines 5 install.md 'Bootstrap a cluster'
   diff <(block README.md 'Run it on servers' 1) <(block docs/operations/install.md 'Bootstrap a cluster' 1)
   paste_block install.md 'Bootstrap a cluster'
-  paste_block README.md 'Commands for servers'
+  paste_block install.md 'Commands for servers'
 
   has_lines 2 tls.md 'Add a client'
   paste_block tls.md 'Add a client'
