@@ -1,6 +1,5 @@
 //! Reads the list of mutants, and injects their bugs into the text of source files.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
@@ -8,7 +7,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
-use toml::Spanned;
 
 /// The folder with the list of mutants. It has one file for each area of the product.
 pub(super) const FOLDER: &str = "raft-kv/sim/mutants";
@@ -20,8 +18,8 @@ pub(super) struct Mutant {
     pub(super) listed_in: String,
     pub(super) mistake: String,
     edits: Vec<Edit>,
-    /// The seed with which the simulator finds the mutant.
-    pub(super) seed: Option<Spanned<u64>>,
+    /// Whether the simulator has to find the mutant.
+    pub(super) is_simulated: bool,
     /// Whether the simulator needs `--database` to find the mutant.
     pub(super) needs_database: bool,
     /// The name of the state space search that finds the mutant.
@@ -42,6 +40,8 @@ struct Edit {
 }
 
 /// A mutant as it is written in a TOML file of the list.
+///
+/// The simulator has to find the mutant, unless the entry names a `search` or a `test`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
@@ -58,8 +58,9 @@ struct Entry {
     /// Further edits of the same mutant.
     #[serde(default)]
     also: Vec<Edit>,
-    /// The seed with which the simulator finds the mutant.
-    seed: Option<Spanned<u64>>,
+    /// Whether the simulator has to find the mutant in addition to its `search` or `test`.
+    #[serde(default)]
+    simulator: bool,
     /// Whether the simulator runs a database instead of the key-value store.
     #[serde(default)]
     database: bool,
@@ -74,6 +75,8 @@ struct Entry {
 
 impl Mutant {
     fn new(name: String, listed_in: &str, entry: Entry) -> Self {
+        let is_simulated = entry.simulator || (entry.search.is_none() && entry.test.is_none());
+
         let mut edits = entry.also;
         edits.push(Edit {
             file: entry.file,
@@ -86,7 +89,7 @@ impl Mutant {
             listed_in: listed_in.to_owned(),
             mistake: entry.mistake,
             edits,
-            seed: entry.seed,
+            is_simulated,
             needs_database: entry.database,
             search: entry.search,
             companion: entry.besides,
@@ -137,9 +140,6 @@ pub(super) fn read(root: &Path) -> Result<Vec<Mutant>> {
                     "{listed_in}: {} also has a mutant named {name}",
                     other.listed_in
                 );
-            }
-            if entry.seed.is_none() && entry.search.is_none() && entry.test.is_none() {
-                bail!("{listed_in}: {name} needs a `seed`, a `search` or a `test` that finds it");
             }
 
             mutants.push(Mutant::new(name, &listed_in, entry));
@@ -305,34 +305,6 @@ impl NormalizedCode {
     }
 }
 
-/// Writes the new seeds of these mutants into the list.
-pub(super) fn write_seeds(root: &Path, seeds: &BTreeMap<&str, u64>) -> Result<()> {
-    // The list may have changed since the mutants were built.
-    let mutants = read(root)?;
-    let mut changed: Vec<_> = mutants
-        .iter()
-        .filter_map(|mutant| {
-            Some((
-                mutant,
-                mutant.seed.as_ref()?,
-                seeds.get(mutant.name.as_str())?,
-            ))
-        })
-        .collect();
-    // Edit each file from its end, so that a new seed does not shift the offsets of the others.
-    changed.sort_by_key(|(_, old, _)| Reverse(old.span().start));
-
-    for (mutant, old, new) in changed {
-        let path = root.join(&mutant.listed_in);
-        let failed = || format!("cannot change {}", mutant.listed_in);
-        let mut text = fs::read_to_string(&path).with_context(failed)?;
-        text.replace_range(old.span(), &new.to_string());
-        fs::write(&path, text).with_context(failed)?;
-    }
-
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -388,24 +360,17 @@ mod tests {
     }
 
     #[test]
-    fn write_seeds_updates_mutant_seeds_of_any_order_and_length() {
-        let root = tempfile::tempdir().unwrap();
-        let file = root.path().join(FOLDER).join("some.toml");
-        fs::create_dir_all(file.parent().unwrap()).unwrap();
-        let entry = |name: &str, seed: u64| {
-            let fields = "mistake = \"m\"\nfile = \"f\"\nright = \"r\"\nwrong = \"w\"";
-            format!("[{name}]\n{fields}\nseed = {seed}\n")
+    fn a_mutant_with_a_search_or_a_test_is_simulated_only_on_request() {
+        let is_simulated = |checks: &str| {
+            let fields = "mistake = 'm'\nfile = 'f'\nright = 'r'\nwrong = 'w'";
+            let entry = toml::from_str(&format!("{fields}\n{checks}")).unwrap();
+            Mutant::new("A".to_owned(), "some.toml", entry).is_simulated
         };
 
-        fs::write(&file, entry("B", 2) + &entry("A", 3) + &entry("C", 456)).unwrap();
-
-        write_seeds(
-            root.path(),
-            &BTreeMap::from([("A", 10), ("B", 200), ("C", 7)]),
-        )
-        .unwrap();
-
-        let expected = entry("B", 200) + &entry("A", 10) + &entry("C", 7);
-        assert_eq!(fs::read_to_string(&file).unwrap(), expected);
+        assert!(is_simulated(""));
+        assert!(is_simulated("database = true"));
+        assert!(!is_simulated("search = 's'"));
+        assert!(!is_simulated("test = 't'"));
+        assert!(is_simulated("search = 's'\nsimulator = true"));
     }
 }

@@ -7,8 +7,8 @@
 mod by_test;
 mod copy;
 mod list;
+mod seeds;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,13 +18,17 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 
 use self::list::Mutant;
+use self::seeds::Seeds;
 use crate::cargo;
 use crate::sim::SimBinaries;
 
 pub(crate) use self::copy::{SWITCH, copy_source, source_files};
 pub(crate) use self::list::{mismatches, names};
 
-/// How many other seeds, and how many variants of the listed seed, to try if the listed seed no
+/// The seed to begin with if none is recorded for a mutant.
+const FIRST_SEED: u64 = 1;
+
+/// How many other seeds, and how many variants of the recorded seed, to try if the recorded seed no
 /// longer finds its mutant.
 const OTHER_SEEDS_MAX: u64 = 500;
 
@@ -34,14 +38,14 @@ const VARIANT_STEP: u64 = 1_000_000_000;
 /// Run the mutation tests: check that the tests find every mutant
 ///
 /// A mutant is a copy of the product with one injected bug; raft-kv/sim/mutants/ lists them. The
-/// simulator runs each mutant with its listed seed, or with other seeds if that seed no longer
-/// finds it.
+/// simulator runs each mutant with its seed from raft-kv/sim/mutant-seeds.txt. It tries other seeds
+/// if that seed no longer finds the mutant, or if the mutant has no seed yet.
 #[derive(Args)]
 pub struct Arguments {
     /// Mutants to check [default: all]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Write new seeds into the list
+    /// Record the seeds that find the mutants in raft-kv/sim/mutant-seeds.txt
     #[arg(long)]
     write: bool,
     /// Run the simulator with one mutant and these options, such as `--seed 12`
@@ -106,7 +110,7 @@ fn simulate_one_mutant(binaries: &SimBinaries, names: &[String], options: &[Stri
     Ok(())
 }
 
-/// Checks the mutants that name a seed or a search, on all cores.
+/// Checks the mutants that the simulator or a search has to find, on all cores.
 fn check_by_simulator_and_search(
     root: &Path,
     binaries: &SimBinaries,
@@ -114,15 +118,19 @@ fn check_by_simulator_and_search(
     write: bool,
 ) -> Result<()> {
     let begun = Instant::now();
-    let has_seed_or_search = |mutant: &&Mutant| mutant.seed.is_some() || mutant.search.is_some();
-    let mutants: Vec<&Mutant> = mutants.iter().filter(has_seed_or_search).collect();
+    let recorded_seeds = seeds::read(root)?;
+    let mutants: Vec<&Mutant> = mutants
+        .iter()
+        .filter(|mutant| mutant.is_simulated || mutant.search.is_some())
+        .collect();
 
     // Some mutants take much longer than others, so each worker takes the next one when it is free.
     let next = AtomicUsize::new(0);
     let work = || {
         let mut checked = Vec::new();
         while let Some(mutant) = mutants.get(next.fetch_add(1, Ordering::Relaxed)) {
-            checked.push((mutant, find_mutant(binaries, mutant, write)));
+            let recorded_seed = recorded_seeds.get(&mutant.name).copied();
+            checked.push((mutant, find_mutant(binaries, mutant, recorded_seed, write)));
         }
         checked
     };
@@ -138,10 +146,10 @@ fn check_by_simulator_and_search(
     });
 
     let mut not_found = Vec::new();
-    let mut seeds = BTreeMap::new();
+    let mut new_seeds = Seeds::new();
     for (mutant, outcome) in checked {
         match outcome {
-            Ok(seed) => seeds.extend(seed.map(|seed| (mutant.name.as_str(), seed))),
+            Ok(seed) => new_seeds.extend(seed.map(|seed| (mutant.name.clone(), seed))),
             Err(error) => {
                 not_found.push(format!("{}: {}: {error:#}", mutant.listed_in, mutant.name));
             }
@@ -149,14 +157,12 @@ fn check_by_simulator_and_search(
     }
 
     if write {
-        list::write_seeds(root, &seeds)?;
-    } else if !seeds.is_empty() {
-        println!(
-            "other seeds find these mutants now; `cargo xtask mutants --write` updates the list:"
-        );
+        seeds::update(root, &new_seeds)?;
+    } else if !new_seeds.is_empty() {
+        println!("new seeds find these mutants; `cargo xtask mutants --write` records them:");
     }
-    for (name, seed) in &seeds {
-        println!("   {name}: seed = {seed}");
+    for (name, seed) in &new_seeds {
+        println!("   {name} {seed}");
     }
 
     ensure!(not_found.is_empty(), "{}", not_found.join("\n"));
@@ -166,35 +172,41 @@ fn check_by_simulator_and_search(
     Ok(())
 }
 
-/// Runs the search and the seed that the list names for a mutant. Returns another seed that finds
-/// the mutant if the listed seed does not. With `write`, the listed seed must also pass without the
-/// mutant.
-fn find_mutant(binaries: &SimBinaries, mutant: &Mutant, write: bool) -> Result<Option<u64>> {
+/// Runs the search and the simulator, as far as they have to find the mutant. Returns the seed that
+/// finds the mutant, unless it is the recorded seed. With `write`, the recorded seed must also pass
+/// without the mutant.
+fn find_mutant(
+    binaries: &SimBinaries,
+    mutant: &Mutant,
+    recorded_seed: Option<u64>,
+    write: bool,
+) -> Result<Option<u64>> {
     if let Some(search) = &mutant.search {
         let violation = search_with(binaries, mutant, search)?;
         println!("{:<26} search `{search}`: {violation}", mutant.name);
     }
 
-    let Some(listed_seed) = &mutant.seed else {
+    if !mutant.is_simulated {
         return Ok(None);
-    };
-    let listed_seed = *listed_seed.get_ref();
+    }
+    let first_seed = recorded_seed.unwrap_or(FIRST_SEED);
 
     // Any change of the code can make a seed miss its mutant, while another one finds it. For a
     // rare mutant, a variant of the old seed is about ten times as likely to find it as any other
     // seed.
-    let others = (1..=OTHER_SEEDS_MAX)
-        .flat_map(|nth| [nth, listed_seed % VARIANT_STEP + nth * VARIANT_STEP]);
-    for seed in std::iter::once(listed_seed).chain(others) {
+    let others =
+        (1..=OTHER_SEEDS_MAX).flat_map(|nth| [nth, first_seed % VARIANT_STEP + nth * VARIANT_STEP]);
+    for seed in std::iter::once(first_seed).chain(others) {
         if let Some(violation) = simulate_with(binaries, mutant, &mutant.name, seed)? {
-            // The seeds in the list were checked when they were written.
-            if (write || seed != listed_seed)
+            let is_new = recorded_seed != Some(seed);
+            // The recorded seeds were checked when they were written.
+            if (write || is_new)
                 && let Some(violation) = simulate_with(binaries, mutant, "", seed)?
             {
                 bail!("seed {seed} fails without this mutant too: {violation}");
             }
             println!("{:<26} seed {seed}: {violation}", mutant.name);
-            return Ok((seed != listed_seed).then_some(seed));
+            return Ok(is_new.then_some(seed));
         }
     }
     bail!(
