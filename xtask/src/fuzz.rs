@@ -4,15 +4,14 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use serde_json::Value;
 
-use crate::cargo;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
 use crate::ci::{cargo_passes, package_compiles};
+use crate::{cargo, cargo_json};
 
 /// Fuzz all parsers, with coverage guidance
 ///
@@ -208,21 +207,10 @@ fn build(target: &Part<Package>) -> Result<PathBuf> {
         Package::Shared => cargo.args(["--package=xtask-fuzz", "--example=fuzz"]),
     };
 
-    cargo.arg("--message-format=json-render-diagnostics");
-    let output = cargo
-        .stderr(Stdio::inherit())
-        .output()
-        .context("cannot run cargo")?;
-    ensure!(
-        output.status.success(),
-        "the target {} does not compile",
-        target.name
-    );
-
-    let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
-    let binary = |message: Value| message.get("executable")?.as_str().map(PathBuf::from);
-    messages
-        .map_while(Result::ok)
-        .find_map(binary)
+    let artifacts = cargo_json::artifacts(&mut cargo)
+        .with_context(|| format!("cannot build the target {}", target.name))?;
+    artifacts
+        .into_iter()
+        .find_map(|artifact| artifact.executable)
         .context("cargo has built no program")
 }

@@ -5,6 +5,7 @@
 
 mod abort;
 pub mod bench;
+mod cargo_json;
 mod checks;
 pub mod ci;
 pub mod command_line;

@@ -63,21 +63,6 @@ pub fn output(arguments: &[&str]) -> Result<String> {
         .with_context(|| format!("`{shown}` printed something that is not UTF-8"))
 }
 
-/// The packages of the workspace, as `cargo metadata` describes them.
-///
-/// # Errors
-/// Cargo fails, for example because `Cargo.lock` is outdated.
-pub fn packages() -> Result<Vec<Value>> {
-    let text = output(&["metadata", "--format-version", "1", "--no-deps", "--locked"])?;
-    let metadata: Value =
-        serde_json::from_str(&text).context("cargo metadata printed something that is not JSON")?;
-
-    let packages = metadata.get("packages").and_then(Value::as_array);
-    packages
-        .cloned()
-        .context("cargo metadata lists no packages")
-}
-
 /// The packages with the binaries of a cluster. One command for both compiles `raft-kv` only once:
 /// alone, `raft-cli` would need it without its default features.
 ///
@@ -240,7 +225,7 @@ pub fn keep_binary(binary: &Path, kept: &Path) -> Result<()> {
 ///
 /// # Errors
 /// The build fails.
-pub fn artifacts(command: &mut Command) -> Result<Vec<Value>> {
+pub fn build_messages(command: &mut Command) -> Result<Vec<Value>> {
     let output = command
         .arg("--message-format=json-render-diagnostics")
         .stdin(Stdio::null())
@@ -262,7 +247,7 @@ pub fn executables<const N: usize>(
     command: &mut Command,
     names: [&str; N],
 ) -> Result<[PathBuf; N]> {
-    let executables = artifacts(command)?.into_iter().filter_map(|artifact| {
+    let executables = build_messages(command)?.into_iter().filter_map(|artifact| {
         // The unit tests of a binary have its name too.
         if artifact.pointer("/profile/test")?.as_bool()? {
             return None;

@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
-use serde_json::Value;
 
 use crate::cargo;
+use crate::cargo_json::{self, DependencyKind, Package};
 
 /// Each package of the workspace, with the packages directly below it.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -80,10 +80,10 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 pub(super) fn check() -> Result<()> {
-    let packages = cargo::packages()?;
+    let packages = cargo_json::packages()?;
     let names: BTreeSet<&str> = packages
         .iter()
-        .filter_map(|package| package["name"].as_str())
+        .map(|package| package.name.as_str())
         .collect();
 
     // A new package must be added to `LAYERS`, so that its place is a deliberate choice.
@@ -128,34 +128,37 @@ fn tests_may_use(name: &str, on: &str) -> bool {
 }
 
 /// The errors in the manifest of a package.
-fn manifest_errors(package: &Value) -> Vec<String> {
-    let name = package["name"].as_str().unwrap_or_default();
+fn manifest_errors(package: &Package) -> Vec<String> {
+    let name = package.name.as_str();
     let mut wrong = Vec::new();
 
-    for field in ["license", "description"] {
-        if package[field].as_str().is_none_or(str::is_empty) {
+    for (field, text) in [
+        ("license", &package.license),
+        ("description", &package.description),
+    ] {
+        if text.as_deref().is_none_or(str::is_empty) {
             wrong.push(format!("{name}: has no `{field}`"));
         }
     }
 
     let allowed = below(name);
-    for dependency in package["dependencies"].as_array().into_iter().flatten() {
-        let on = dependency["name"].as_str().unwrap_or_default();
+    for dependency in &package.dependencies {
+        let on = dependency.name.as_str();
         if LAYERS.iter().all(|(ours, _)| *ours != on) {
             continue;
         }
 
         // Without a path, cargo would fetch a crate of the same name from the registry.
-        if dependency["path"].as_str().is_none() {
+        if dependency.path.is_none() {
             wrong.push(format!("{name}: depends on {on} other than by path"));
         }
 
         // A package names itself to enable its own features in tests.
-        let is_for_tests = dependency["kind"].as_str() == Some("dev");
+        let is_for_tests = dependency.kind == Some(DependencyKind::Dev);
         let is_exception = is_for_tests && (on == name || tests_may_use(name, on));
         // The feature for the `Storage` of raft-log. By default, the leaves are independent.
-        let is_storage = (name, on) == ("raft-log", "raft-core")
-            && (is_for_tests || dependency["optional"] == true);
+        let is_storage =
+            (name, on) == ("raft-log", "raft-core") && (is_for_tests || dependency.optional);
         if !allowed.contains(on) && !is_exception && !is_storage {
             wrong.push(format!("{name}: must not depend on {on}"));
         }
@@ -274,10 +277,32 @@ fn libraries_are_light() -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::cargo_json::Dependency;
 
-    fn package(name: &str, dependencies: &Value) -> Value {
-        json!({ "name": name, "license": "MIT", "description": "d", "dependencies": dependencies })
+    fn package(name: &str, dependencies: Vec<Dependency>) -> Package {
+        Package {
+            name: name.into(),
+            license: Some("MIT".into()),
+            description: Some("d".into()),
+            dependencies,
+            ..Package::default()
+        }
+    }
+
+    fn from_registry(name: &str) -> Dependency {
+        Dependency {
+            name: name.into(),
+            kind: None,
+            optional: false,
+            path: None,
+        }
+    }
+
+    fn by_path(name: &str) -> Dependency {
+        Dependency {
+            path: Some(format!("/w/{name}").into()),
+            ..from_registry(name)
+        }
     }
 
     #[test]
@@ -309,39 +334,38 @@ mod tests {
 
     #[test]
     fn a_package_may_use_all_layers_below_it() {
-        let dependencies = json!([
-            { "name": "raft-core", "req": "*", "path": "/w/raft-core" },
-            { "name": "bytes", "req": "^1", "path": null },
-        ]);
+        let dependencies = vec![by_path("raft-core"), from_registry("bytes")];
 
-        assert!(manifest_errors(&package("raft-kv", &dependencies)).is_empty());
+        assert!(manifest_errors(&package("raft-kv", dependencies)).is_empty());
     }
 
     #[test]
     fn only_tests_of_clients_may_use_the_server() {
-        let server =
-            json!([{ "name": "raft-kv", "req": "*", "path": "/w/raft-kv", "kind": "dev" }]);
+        let server = || Dependency {
+            kind: Some(DependencyKind::Dev),
+            ..by_path("raft-kv")
+        };
 
-        assert!(manifest_errors(&package("raft-cli", &server)).is_empty());
+        assert!(manifest_errors(&package("raft-cli", vec![server()])).is_empty());
         assert_eq!(
-            manifest_errors(&package("raft-node", &server)),
+            manifest_errors(&package("raft-node", vec![server()])),
             ["raft-node: must not depend on raft-kv"]
         );
     }
 
     #[test]
     fn each_manifest_error_is_reported() {
-        let strange = json!([{ "name": "raft-core", "req": "^0.7", "path": null }]);
+        let strange = vec![from_registry("raft-core")];
         assert_eq!(
-            manifest_errors(&package("raft-log", &strange)),
+            manifest_errors(&package("raft-log", strange)),
             [
                 "raft-log: depends on raft-core other than by path",
                 "raft-log: must not depend on raft-core"
             ]
         );
 
-        let mut unlicensed = package("raft-core", &json!([]));
-        unlicensed["license"] = Value::Null;
+        let mut unlicensed = package("raft-core", Vec::new());
+        unlicensed.license = None;
         assert_eq!(
             manifest_errors(&unlicensed),
             ["raft-core: has no `license`"]

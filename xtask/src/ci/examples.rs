@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use crate::cargo;
+use crate::cargo_json::{self, Package};
 
 /// The documents for the authors of applications.
 const DOCUMENTS: [&str; 10] = [
@@ -31,7 +31,7 @@ pub(super) fn check() -> Result<()> {
     let folder = root.join("target/examples");
     // An example may have been removed.
     let _ = fs::remove_dir_all(&folder);
-    let packages = cargo::packages()?;
+    let packages = cargo_json::packages()?;
     for name in DOCUMENTS {
         let text = read(&root.join(name))?;
         let project = Project::of_readme(&text, &packages).context(name)?;
@@ -76,7 +76,7 @@ struct Project {
 }
 
 impl Project {
-    fn of_readme(readme: &str, packages: &[Value]) -> Result<Project> {
+    fn of_readme(readme: &str, packages: &[Package]) -> Result<Project> {
         let dependencies = blocks(readme, |kind| kind == "toml");
         let examples = blocks(readme, |kind| ["rust", "rust,no_run"].contains(&kind));
         ensure!(
@@ -93,7 +93,7 @@ impl Project {
             }
         };
         Ok(Project {
-            dependencies: with_paths(dependencies.concat(), packages)?,
+            dependencies: with_paths(dependencies.concat(), packages),
             examples: examples.iter().map(with_main).collect(),
         })
     }
@@ -117,18 +117,15 @@ impl Project {
 }
 
 /// Replaces the Git dependencies on our packages by paths, so that uncommitted changes count.
-fn with_paths(mut dependencies: String, packages: &[Value]) -> Result<String> {
+fn with_paths(mut dependencies: String, packages: &[Package]) -> String {
     for package in packages {
-        let name = package["name"].as_str().context("a package has no name")?;
-        let manifest = package["manifest_path"].as_str().map(Path::new);
-        let folder = manifest
-            .and_then(Path::parent)
-            .context("a package has no folder")?;
+        let name = &package.name;
+        let folder = package.folder();
 
         let by_git = format!("{name} = {{ git = \"URL\"");
         dependencies = dependencies.replace(&by_git, &format!("{name} = {{ path = {folder:?}"));
     }
-    Ok(dependencies)
+    dependencies
 }
 
 /// The code blocks of certain kinds.
@@ -153,7 +150,11 @@ mod tests {
 
     #[test]
     fn readme_examples_and_dependencies_become_a_cargo_project() {
-        let packages = [serde_json::json!({"name": "a", "manifest_path": "/w/a/Cargo.toml"})];
+        let packages = [Package {
+            name: "a".into(),
+            manifest_path: "/w/a/Cargo.toml".into(),
+            ..Package::default()
+        }];
         let readme = "```rust\nfn main() {}\n```\nx\n```toml\na = { git = \"URL\" }\n```\n```rust,no_run\nstruct A;\n```\n```rust,ignore\n!\n```\n";
         assert_eq!(
             Project::of_readme(readme, &packages).unwrap(),

@@ -15,16 +15,14 @@ mod standalone_builds;
 mod test_files;
 mod tidy;
 
-use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use serde_json::Value;
 
-use crate::cargo;
 use crate::checks::{self, Outcome, Part, Selection, Stage, Task};
 use crate::test::{self, Test, TestBinary, Tier};
+use crate::{cargo, cargo_json};
 
 /// Run all checks that a change must pass
 ///
@@ -274,19 +272,13 @@ fn doc() -> Result<()> {
         &[("RUSTDOCFLAGS", "-D warnings")],
     )?;
 
-    let metadata = cargo::output(&["metadata", "--no-deps", "--format-version=1"])?;
-    let metadata: Value = serde_json::from_str(&metadata)?;
-    let target = metadata.get("target_directory").and_then(Value::as_str);
-    let pages = Path::new(target.context("cargo has named no target directory")?).join("doc");
+    let metadata = cargo_json::metadata(&["--no-deps"])?;
+    let pages = metadata.target_directory.join("doc");
 
     // The directory may also have the pages of dependencies.
     let mut wrong = Vec::new();
-    for package in cargo::packages()? {
-        let name = package
-            .get("name")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
-        let dir = pages.join(name.replace('-', "_"));
+    for package in &metadata.packages {
+        let dir = pages.join(package.name.replace('-', "_"));
         if dir.exists() {
             wrong.extend(links::broken_in_rustdoc(&dir)?);
         }

@@ -4,15 +4,15 @@
 //! That hides a missing `#[cfg(feature)]`, and a feature that a manifest forgets to enable. So
 //! these checks call cargo once for each crate and feature.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use super::has_no_warnings;
-use crate::cargo;
+use crate::cargo_json;
 
 /// Checks each package without features, and with each of its features.
 pub(super) fn features() -> Result<()> {
-    for package in &cargo::packages()? {
-        let name = package["name"].as_str().context("a package has no name")?;
+    for package in &cargo_json::packages()? {
+        let name = package.name.as_str();
         // `cargo xtask` builds these, always in the same way.
         if name.starts_with("xtask") {
             continue;
@@ -21,8 +21,8 @@ pub(super) fn features() -> Result<()> {
         let bare = ["check", "--locked", "-p", name, "--no-default-features"];
         has_no_warnings(&bare)?;
 
-        let features = package["features"].as_object().into_iter().flatten();
-        for (feature, _) in features.filter(|(feature, _)| *feature != "default") {
+        let features = package.features.keys().map(String::as_str);
+        for feature in features.filter(|feature| *feature != "default") {
             has_no_warnings(&[&bare[..], &["--features", feature]].concat())?;
         }
     }

@@ -6,11 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use serde_json::Value;
 
 use super::guarantee_evidence::Evidence;
 use super::{links, references};
-use crate::cargo;
+use crate::{cargo, cargo_json};
 
 /// Files that must exist and must not be empty.
 const DOCUMENTS: [&str; 7] = [
@@ -154,13 +153,15 @@ pub(super) fn check() -> Result<()> {
 
 /// The folders of the packages of the workspace, relative to its root.
 fn package_folders(root: &Path) -> Result<Vec<String>> {
-    let folder = |package: &Value| {
-        let manifest = Path::new(package["manifest_path"].as_str()?);
-        let folder = manifest.parent()?.strip_prefix(root).ok()?;
-        Some(folder.display().to_string())
-    };
-    let folders: Option<_> = cargo::packages()?.iter().map(folder).collect();
-    folders.context("cargo metadata does not list the folders of the packages")
+    let mut folders = Vec::new();
+    for package in cargo_json::packages()? {
+        let folder = package
+            .folder()
+            .strip_prefix(root)
+            .with_context(|| format!("{} is outside of the workspace", package.name))?;
+        folders.push(folder.display().to_string());
+    }
+    Ok(folders)
 }
 
 /// Finds all documents and source files, except build output. Scripts and lists of tests have the

@@ -14,10 +14,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use serde_json::Value;
 
 use crate::ci::cargo_passes;
-use crate::{cargo, git, mutants};
+use crate::{cargo, cargo_json, git, mutants};
 
 const COPY: &str = "target/publish";
 /// Cargo writes the packages to the folder `package` in this one.
@@ -151,23 +150,21 @@ fn crates_for_users() -> Result<Vec<Crate>> {
     let root = cargo::workspace_root();
     let mut crates = Vec::new();
 
-    for package in cargo::packages()? {
-        let text = |key| package.get(key).and_then(Value::as_str).context(key);
-        let name = text("name")?;
-        let manifest = Path::new(text("manifest_path")?);
-        let registries = package.get("publish").and_then(Value::as_array);
+    for package in cargo_json::packages()? {
+        let name = &package.name;
+        let manifest = &package.manifest_path;
         ensure!(
-            registries.is_some_and(Vec::is_empty),
+            package.publish.as_ref().is_some_and(Vec::is_empty),
             "{name} could be published without a prefix; add `publish.workspace = true` to {}",
             manifest.display()
         );
 
         // Our tools and examples have no keywords.
-        if package.pointer("/keywords/0").is_some() {
+        if !package.keywords.is_empty() {
             has_licences(manifest)?;
-            let folder = manifest.parent().context("a manifest has no folder")?;
+            let folder = package.folder();
             crates.push(Crate {
-                name: name.to_owned(),
+                name: name.clone(),
                 folder: folder.strip_prefix(&root)?.display().to_string(),
             });
         }

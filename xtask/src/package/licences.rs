@@ -5,9 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use serde_json::Value;
 
 use crate::cargo::{self, BINARY_PACKAGES, SHIPPED_FEATURES};
+use crate::cargo_json;
 
 /// Names of files with a licence start with one of these, in any case.
 const NAMES: [&str; 5] = ["licen", "copying", "copyright", "notice", "unlicense"];
@@ -33,29 +33,22 @@ pub(super) fn text() -> Result<String> {
         "--filter-platform",
         platform.context("cargo names no platform")?,
     ];
-    let metadata = ["metadata", "--format-version", "1", "--locked"];
-    let metadata = cargo::output(&[&metadata[..], &platform].concat())?;
-    let metadata: Value = serde_json::from_str(&metadata)?;
+    let packages = cargo_json::metadata(&platform)?.packages;
 
     let mut list = String::new();
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let packages = metadata.get("packages").and_then(Value::as_array);
-    for package in packages.into_iter().flatten() {
-        let field = |name: &str| {
-            let value = package.get(name).and_then(Value::as_str);
-            value.unwrap_or_default()
-        };
-        let name = field("name");
-        let version = field("version");
+    for package in &packages {
+        let name = package.name.as_str();
+        let version = package.version.as_str();
 
         // Our own crates have no source.
-        if package.get("source").is_none_or(Value::is_null) || !used.contains(&(name, version)) {
+        if package.source.is_none() || !used.contains(&(name, version)) {
             continue;
         }
 
-        list += &format!("  {name} {version}: {}\n", field("license"));
-        let folder = Path::new(field("manifest_path")).parent();
-        for text in licences(folder.context("a manifest has no directory")?)? {
+        let licence = package.license.as_deref().unwrap_or_default();
+        list += &format!("  {name} {version}: {licence}\n");
+        for text in licences(package.folder())? {
             texts.entry(text).or_default().push(name.to_owned());
         }
     }

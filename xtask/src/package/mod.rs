@@ -20,6 +20,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::cargo::{self, Binaries};
+use crate::cargo_json;
 
 /// Create a Debian package, an archive, a container image and the Helm chart in target/package
 ///
@@ -171,10 +172,11 @@ fn architecture() -> Result<&'static str> {
 }
 
 fn version() -> Result<String> {
-    let packages = cargo::packages()?;
-    let server = packages.iter().find(|package| package["name"] == "raft-kv");
-    let version = server.and_then(|server| server["version"].as_str());
-    Ok(version.context("the workspace has no raft-kv")?.to_owned())
+    let packages = cargo_json::packages()?;
+    let server = packages
+        .into_iter()
+        .find(|package| package.name == "raft-kv");
+    Ok(server.context("the workspace has no raft-kv")?.version)
 }
 
 fn epoch() -> Result<String> {

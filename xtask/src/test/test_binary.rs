@@ -2,18 +2,18 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use serde_json::Value;
 use xtask_process::Process;
 
 use super::ignore_marks::{Mark, Tier};
 use crate::cargo;
+use crate::cargo_json::{self, Artifact, Package};
 use crate::checks::{all_pass, needs};
 
 /// The binary with real clusters under faults, which `cargo test` does not even compile.
@@ -68,22 +68,20 @@ impl TestBinary {
     /// The binaries of one package. Cargo cannot select a single library without changing the
     /// features, so it also compiles the unit tests of the others.
     pub(super) fn of_package(name: &str) -> Result<Vec<TestBinary>> {
-        let packages = cargo::packages()?;
-        let Some(package) = packages.iter().find(|package| package["name"] == name) else {
-            let names = packages
-                .iter()
-                .filter_map(|package| package["name"].as_str());
+        let packages = cargo_json::packages()?;
+        let Some(package) = packages.iter().find(|package| package.name == name) else {
+            let names = packages.iter().map(|package| package.name.as_str());
             let names = Vec::from_iter(names).join(", ");
             bail!("there is no crate `{name}`; there are {names}");
         };
 
         let mut targets = Vec::new();
-        for target in package["targets"].as_array().into_iter().flatten() {
-            let name = target["name"].as_str().unwrap_or_default();
-            match target.pointer("/kind/0").and_then(Value::as_str) {
+        for target in &package.targets {
+            let name = target.name.as_str();
+            match target.kind.first().map(String::as_str) {
                 Some("test") => targets.extend(["--test", name]),
-                Some("bin") if target["test"] == true => targets.extend(["--bin", name]),
-                Some("lib") if target["test"] == true => targets.push("--lib"),
+                Some("bin") if target.test => targets.extend(["--bin", name]),
+                Some("lib") if target.test => targets.push("--lib"),
                 _ => {}
             }
         }
@@ -95,31 +93,36 @@ impl TestBinary {
 
     /// Compiles the binaries that `cargo test` would run with `targets`.
     fn compile(targets: &[&str]) -> Result<Vec<TestBinary>> {
-        let packages = cargo::packages()?;
+        let packages = cargo_json::packages()?;
         let mut build = cargo::command(&["test", "--no-run"]);
-        let artifacts = cargo::artifacts(build.args(targets))?;
+        let artifacts = cargo_json::artifacts(build.args(targets))?;
 
         let mut binaries = Vec::new();
         for artifact in &artifacts {
-            if artifact.pointer("/profile/test") == Some(&Value::Bool(true)) {
-                let binary = Self::described_by(artifact, &packages);
-                binaries.push(binary.with_context(|| format!("cannot understand {artifact}"))?);
+            if artifact.profile.test {
+                binaries.push(Self::described_by(artifact, &packages)?);
             }
         }
         binaries.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(binaries)
     }
 
-    fn described_by(artifact: &Value, packages: &[Value]) -> Option<TestBinary> {
-        let manifest = artifact["manifest_path"].as_str()?;
+    fn described_by(artifact: &Artifact, packages: &[Package]) -> Result<TestBinary> {
+        let target = &artifact.target.name;
         let package = packages
             .iter()
-            .find(|package| package["manifest_path"] == manifest)?;
-        Some(TestBinary {
-            package: package["name"].as_str()?.into(),
-            folder: Path::new(manifest).parent()?.into(),
-            target: artifact.pointer("/target/name")?.as_str()?.into(),
-            path: artifact["executable"].as_str()?.into(),
+            .find(|package| package.manifest_path == artifact.manifest_path)
+            .with_context(|| format!("the test {target} belongs to no package of the workspace"))?;
+        let path = artifact
+            .executable
+            .clone()
+            .with_context(|| format!("cargo names no binary for the test {target}"))?;
+
+        Ok(TestBinary {
+            package: package.name.clone(),
+            folder: package.folder().to_path_buf(),
+            target: target.clone(),
+            path,
         })
     }
 
