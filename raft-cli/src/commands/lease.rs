@@ -6,6 +6,7 @@ use clap::Subcommand;
 use raft_kv_client::advanced;
 use raft_kv_client::api::{LeaseId, LeaseInfo, Rejection};
 use raft_kv_client::{Client, Lease, LeaseError, WriteError, WriteRejection};
+use raft_kv_command_line::duration;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -111,7 +112,7 @@ async fn keep_alive(context: &mut Context, id: LeaseId, repeat: bool) -> Outcome
 
 fn print_renewal(context: &mut Context, id: LeaseId, ttl: Duration) -> Outcome {
     let output = &mut context.output;
-    output.write_result(format_duration(ttl), &lease_json(id, ttl))?;
+    output.write_result(duration::to_argument(ttl), &lease_json(id, ttl))?;
     Ok(output.flush()?)
 }
 
@@ -180,9 +181,9 @@ async fn show_lease(context: &mut Context, id: LeaseId) -> Outcome {
     }
 
     let ttl = Duration::from_millis(info.ttl_ms);
-    output.write_line(format_args!("ttl\t{}", format_duration(ttl)))?;
+    output.write_line(format_args!("ttl\t{}", duration::to_argument(ttl)))?;
     if let Some(remaining_ms) = info.remaining_ms {
-        let remaining = format_duration(Duration::from_millis(remaining_ms));
+        let remaining = duration::to_argument(Duration::from_millis(remaining_ms));
         output.write_line(format_args!("remaining\t{remaining}"))?;
     }
     for key in &info.keys {
@@ -205,7 +206,7 @@ async fn list_leases(context: &mut Context) -> Outcome {
 
     for (id, ttl) in leases {
         let id = format_lease_id(id);
-        output.write_line(format_args!("{id}\t{}", format_duration(ttl)))?;
+        output.write_line(format_args!("{id}\t{}", duration::to_argument(ttl)))?;
     }
     Ok(())
 }
@@ -271,25 +272,4 @@ fn lease_info_json(info: &LeaseInfo) -> Value {
         "remaining_ms": info.remaining_ms,
         "keys": info.keys.iter().map(|key| bytes_json(key)).collect::<Vec<_>>(),
     })
-}
-
-/// Formats a duration so that it can be used as an argument.
-fn format_duration(time: Duration) -> String {
-    match time.as_millis() {
-        millis if millis % 1000 == 0 => format!("{}s", millis / 1000),
-        millis => format!("{millis}ms"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::arg_parsers::parse_nonzero_duration;
-
-    #[test]
-    fn a_formatted_duration_can_be_parsed() {
-        for text in ["10s", "1500ms", "90s"] {
-            assert_eq!(format_duration(parse_nonzero_duration(text).unwrap()), text);
-        }
-    }
 }

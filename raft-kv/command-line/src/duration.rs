@@ -41,9 +41,25 @@ pub fn parse(text: &str) -> Result<Duration, &'static str> {
         .map_err(|_| "use a shorter one")
 }
 
+/// Formats a duration, to the millisecond, so that [`parse`] accepts it.
+#[must_use]
+pub fn to_argument(time: Duration) -> String {
+    match time.as_millis() {
+        millis if millis % 1000 == 0 => format!("{}s", millis / 1000),
+        millis => format!("{millis}ms"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_formatted_duration_can_be_parsed() {
+        for text in ["10s", "1500ms", "90s"] {
+            assert_eq!(parse(text).map(to_argument), Ok(text.to_owned()));
+        }
+    }
 
     #[test]
     fn duration_formats_of_earlier_releases_and_etcdctl_are_accepted() {

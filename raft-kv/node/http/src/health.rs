@@ -15,7 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
-use raft_node_protocol::{AlarmKind, Availability, Exclusion, NodeStatus, ProblemKind};
+use raft_node_protocol::{
+    AlarmKind, Availability, Exclusion, NodeStatus, ProblemKind, format_duration,
+};
 use raft_node_replica::Freshness;
 use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendMonitorRequest};
 use serde_json::json;
@@ -371,14 +373,6 @@ fn query_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str
         let (parameter_name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         (parameter_name == name).then_some(value)
     })
-}
-
-/// Formats a duration for people.
-fn format_duration(time: Duration) -> String {
-    match time.as_secs() {
-        0 => format!("{} ms", time.as_millis()),
-        seconds => format!("{seconds} s"),
-    }
 }
 
 #[cfg(test)]

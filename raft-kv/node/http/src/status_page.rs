@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raft_core::ClusterId;
 use raft_node_client::{Column, Member, Overview, member_cell};
-use raft_node_protocol::{Activity, Advisor, NodeStatus, Problem, shell_quote};
+use raft_node_protocol::{Activity, Advisor, NodeStatus, Problem, format_duration, shell_quote};
 use raft_node_runtime::monitoring::SeenLeader;
 
 use super::cluster_report::ClusterReport;
@@ -372,19 +372,6 @@ fn time_of_day(time: Duration) -> String {
     format!("{hours:02}:{minutes:02}:{:02}", seconds % 60)
 }
 
-/// Formats a duration in the largest unit that fits.
-fn format_duration(time: Duration) -> String {
-    let seconds = time.as_secs();
-    match seconds {
-        0 if time.subsec_millis() < 10 => format!("{:.1} ms", time.as_secs_f64() * 1000.0),
-        0 => format!("{} ms", time.as_millis()),
-        1..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use raft_node_protocol::AccessMode;
@@ -611,10 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_get_a_fitting_unit_and_numbers_get_separators() {
-        let times = [400, 212_000, 61_000_000, 300_000_000, 18_000_000_000]
-            .map(|micros| format_duration(Duration::from_micros(micros)));
-        assert_eq!(times, ["0.4 ms", "212 ms", "61 s", "5 min", "5 h"]);
+    fn numbers_get_separators() {
         let numbers = ["0", "999", "1000", "1234567", "1..99999"].map(with_thousands_separators);
         assert_eq!(numbers, ["0", "999", "1,000", "1,234,567", "1..99999"]);
     }

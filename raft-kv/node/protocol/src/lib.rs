@@ -60,4 +60,6 @@ pub use status::{
     AccessMode, Activity, MemberAddresses, MemberStatus, NodeRole, NodeStatus, QuotaUse,
     StoreCounts, days_until, expires_in, state_percent,
 };
-pub use text_format::{bytes_text, counted, escape, escape_json, host_of, shell_quote, unescape};
+pub use text_format::{
+    bytes_text, counted, escape, escape_json, format_duration, host_of, shell_quote, unescape,
+};

@@ -1,7 +1,9 @@
-//! Formats and escapes bytes, sizes and addresses for messages, logs and shell commands.
+//! Formats and escapes bytes, sizes, durations and addresses for messages, logs and shell
+//! commands.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -80,6 +82,31 @@ pub fn bytes_text(bytes: u64) -> String {
         format!("{bytes} B")
     } else {
         format!("{size:.1} {unit}")
+    }
+}
+
+/// Formats a duration for people, such as `212 ms` or `2 h 30 min`. The text is rounded, and is not
+/// a valid value of a flag.
+#[must_use]
+pub fn format_duration(time: Duration) -> String {
+    let rounded_to = |unit_ms: u128| (time.as_millis() + unit_ms / 2) / unit_ms;
+    let seconds = rounded_to(1000);
+    let minutes = rounded_to(60_000);
+
+    if time < Duration::from_millis(10) {
+        format!("{:.1} ms", time.as_secs_f64() * 1000.0)
+    } else if time < Duration::from_secs(1) {
+        format!("{} ms", time.as_millis())
+    } else if seconds < 120 {
+        format!("{seconds} s")
+    } else if minutes < 120 {
+        format!("{minutes} min")
+    } else if minutes >= 48 * 60 {
+        format!("{} days", rounded_to(86_400_000))
+    } else if minutes.is_multiple_of(60) {
+        format!("{} h", minutes / 60)
+    } else {
+        format!("{} h {} min", minutes / 60, minutes % 60)
     }
 }
 
@@ -178,6 +205,22 @@ mod tests {
     fn sizes_are_shown_with_units() {
         let sizes = [0, 1023, 1024, 1536, 5 << 30].map(bytes_text);
         assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "5.0 GiB"]);
+    }
+
+    #[test]
+    fn durations_are_rounded_to_a_fitting_unit() {
+        assert_eq!(format_duration(Duration::from_micros(400)), "0.4 ms");
+        for (millis, text) in [
+            (212, "212 ms"),
+            (61_400, "61 s"),
+            (119_500, "2 min"),
+            (3_599_000, "60 min"),
+            (9_000_000, "2 h 30 min"),
+            (17_999_000, "5 h"),
+            (260_000_000, "3 days"),
+        ] {
+            assert_eq!(format_duration(Duration::from_millis(millis)), text);
+        }
     }
 
     #[test]

@@ -26,11 +26,12 @@
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
+use std::time::Duration;
 
 use raft_core::{
     ChangeStep, Index, MemberId, MemberRole, Membership, NodeId, RoleName, Status, Term,
 };
-use raft_node_protocol::{Problem, ProblemKind};
+use raft_node_protocol::{Problem, ProblemKind, format_duration};
 
 use super::pings::{Pings, silence_threshold_ms};
 use super::version_upgrade::{VersionUpgrade, is_membership_settled};
@@ -71,15 +72,15 @@ struct MemberHealth {
 enum ReplacementObstacle {
     #[error("replacements are paused")]
     Paused,
-    #[error("another voter was replaced recently; the wait ends in {}", format_duration(*.0))]
+    #[error("another voter was replaced recently; the wait ends in {}", format_countdown(*.0))]
     RecentReplacement(u64),
-    #[error("it may return; the wait ends in {}", format_duration(*.0))]
+    #[error("it may return; the wait ends in {}", format_countdown(*.0))]
     TooEarly(u64),
     #[error("no majority of the voters confirms that it is dead; check the network")]
     SilenceNotConfirmed,
-    #[error("voter {0} must first answer and keep up for {time}", time = format_duration(*.1))]
+    #[error("voter {0} must first answer and keep up for {time}", time = format_countdown(*.1))]
     UnhealthyVoter(NodeId, u64),
-    #[error("a standby must first answer a majority and keep up for {}", format_duration(*.0))]
+    #[error("a standby must first answer a majority and keep up for {}", format_countdown(*.0))]
     NoHealthyStandby(u64),
     #[error("a membership change or a promotion is in progress")]
     ChangeInProgress,
@@ -467,7 +468,7 @@ impl VoterReplacer {
 
         let (left, _) = self.remaining_countdown(situation);
         let pause = (left.pause_ms > 0).then(|| {
-            let time = format_duration(left.pause_ms);
+            let time = format_countdown(left.pause_ms);
             ProblemKind::ReplacementsPaused
                 .with_text(format!("replacements are paused for another {time}"))
         });
@@ -654,14 +655,10 @@ fn quorum_size(membership: &Membership) -> usize {
     membership.voters().len() / 2 + 1
 }
 
-/// Formats a duration for operators, rounded up to seconds or minutes.
-fn format_duration(time_ms: u64) -> String {
-    match (time_ms.div_ceil(1000), time_ms.div_ceil(60_000)) {
-        (seconds @ ..120, _) => format!("{seconds} s"),
-        (_, minutes @ ..120) => format!("{minutes} min"),
-        (_, minutes) if minutes % 60 == 0 => format!("{} h", minutes / 60),
-        (_, minutes) => format!("{} h {} min", minutes / 60, minutes % 60),
-    }
+/// Formats the rest of a wait. It counts whole seconds, so that the text does not change with each
+/// tick.
+fn format_countdown(time_ms: u64) -> String {
+    format_duration(Duration::from_secs(time_ms.div_ceil(1000)))
 }
 
 #[cfg(test)]
