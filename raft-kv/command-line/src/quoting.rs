@@ -3,22 +3,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// Quotes a word for a Unix shell, including characters that only some shells expand, such as
-/// braces. Bytes that a terminal cannot show get the form `$'\xNN'` of POSIX.1-2024.
-pub fn quote(word: impl AsRef<OsStr>) -> String {
-    let word = word.as_ref();
-    match word.to_str() {
-        Some(text) if !text.is_empty() && text.bytes().all(needs_no_quoting) => text.to_owned(),
-        // A backtick before `raft-` must be escaped, because in advice it starts a command.
-        Some(text) if !text.contains(char::is_control) && !text.contains("`raft-") => {
-            format!("'{}'", text.replace('\'', r"'\''"))
-        }
-        _ => {
-            let bytes = word.as_encoded_bytes().iter().copied();
-            format!("$'{}'", bytes.map(escape_byte).collect::<String>())
-        }
-    }
-}
+pub use raft_node_protocol::shell_quote as quote;
 
 /// Quotes a path so that no command mistakes it for an option.
 #[must_use]
@@ -35,19 +20,6 @@ pub fn quote_option(name: &str, value: impl AsRef<OsStr>) -> String {
         format!("{name}={}", quote(value))
     } else {
         format!("{name} {}", quote(value))
-    }
-}
-
-fn needs_no_quoting(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"+-./:@_".contains(&byte)
-}
-
-fn escape_byte(byte: u8) -> String {
-    // Within the quotes, only these printable characters mean something to a shell, or in advice.
-    if (b' '..=b'~').contains(&byte) && !br"'\`!".contains(&byte) {
-        char::from(byte).into()
-    } else {
-        format!("\\x{byte:02x}")
     }
 }
 

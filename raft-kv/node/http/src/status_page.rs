@@ -326,7 +326,7 @@ fn render_cluster_id_and_endpoints(report: &ClusterReport) -> Vec<String> {
     let id = (id != ClusterId::UNKNOWN).then(|| format!("{:.8}", id.to_string()));
     let members = report.overview.members.iter();
     let addresses: Vec<&str> = members.map(|member| member.address.as_str()).collect();
-    let addresses = shell_quote(&addresses.join(","));
+    let addresses = shell_quote(addresses.join(","));
     let variable = report.app_settings.endpoints_variable;
     let export_command =
         variable.map(|name| copyable_command(&format!("export {name}={addresses}")));

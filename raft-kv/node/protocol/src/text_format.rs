@@ -2,6 +2,7 @@
 //! commands.
 
 use std::borrow::Cow;
+use std::ffi::OsStr;
 use std::fmt::{self, Write};
 use std::time::Duration;
 
@@ -164,15 +165,35 @@ macro_rules! debug_like_display {
     )+};
 }
 
-/// Quotes an address as one word of a shell command, because it may come from an untrusted node.
-#[must_use]
-pub fn shell_quote(address: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_=,".contains(c);
-    if address.chars().all(is_plain) {
-        address.to_owned()
+/// Quotes a word for a Unix shell, including characters that only some shells expand, such as
+/// braces. Bytes that a terminal cannot show get the form `$'\xNN'` of POSIX.1-2024.
+pub fn shell_quote(word: impl AsRef<OsStr>) -> String {
+    let word = word.as_ref();
+    match word.to_str() {
+        Some(text) if needs_no_quoting(text) => text.to_owned(),
+        // A backtick before `raft-` must be escaped, because in advice it starts a command.
+        Some(text) if !text.contains(char::is_control) && !text.contains("`raft-") => {
+            format!("'{}'", text.replace('\'', r"'\''"))
+        }
+        _ => {
+            let bytes = word.as_encoded_bytes().iter().copied();
+            format!("$'{}'", bytes.map(escape_for_shell).collect::<String>())
+        }
+    }
+}
+
+fn needs_no_quoting(word: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"+,-./:=@_".contains(&byte);
+    // zsh replaces `=name` by the path of that command.
+    !word.is_empty() && !word.starts_with('=') && word.bytes().all(is_plain)
+}
+
+fn escape_for_shell(byte: u8) -> String {
+    // Within the quotes, only these printable characters mean something to a shell, or in advice.
+    if (b' '..=b'~').contains(&byte) && !br"'\`!".contains(&byte) {
+        char::from(byte).into()
     } else {
-        // To embed a quote, close the quoted string, add an escaped quote, and reopen the string.
-        format!("'{}'", address.replace('\'', r"'\''"))
+        format!("\\x{byte:02x}")
     }
 }
 
@@ -226,6 +247,8 @@ mod tests {
     #[test]
     fn an_address_is_quoted_as_one_shell_word() {
         assert_eq!(shell_quote("node-1.example:7101"), "node-1.example:7101");
+        assert_eq!(shell_quote("1=a:1,2=b:1"), "1=a:1,2=b:1");
+        assert_eq!(shell_quote("=a:1"), "'=a:1'");
         assert_eq!(shell_quote("[::1]:7101"), "'[::1]:7101'");
         assert_eq!(shell_quote("a;b '$(c)':1"), r"'a;b '\''$(c)'\'':1'");
     }
