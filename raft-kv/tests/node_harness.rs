@@ -1,7 +1,6 @@
 //! Test harness: clusters of real nodes in this process, and functions that wait with a timeout.
 
 use std::collections::BTreeMap;
-use std::panic::Location;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,37 +13,15 @@ use raft_kv_api::{CLUSTER_VERSION_MAX, NodeStatus, ProblemKind, RequestError};
 use raft_kv_command_line::advice;
 use raft_node::NodeControl;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
 use xtask_testing::free_ports;
 
-pub(crate) use xtask_testing::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts};
+pub(crate) use xtask_testing::timeouts::{
+    WAIT_TIMEOUT, network_with_long_timeouts, wait_for_some, with_timeout,
+};
 
 /// The timeout of a request that must fail. After a stall of two seconds, the client still has time
 /// to learn the reason.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Awaits a future, and panics if it takes longer than [`WAIT_TIMEOUT`].
-#[track_caller]
-pub(crate) fn with_timeout<T>(future: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
-    let location = Location::caller();
-    let limited = timeout(WAIT_TIMEOUT, future);
-    async move { (limited.await).unwrap_or_else(|_| panic!("timed out waiting at {location}")) }
-}
-
-/// Polls `find` until it returns `Some`, and panics after [`WAIT_TIMEOUT`].
-#[track_caller]
-pub(crate) fn wait_for_some<T>(
-    mut find: impl AsyncFnMut() -> Option<T>,
-) -> impl Future<Output = T> {
-    with_timeout(async move {
-        loop {
-            match find().await {
-                Some(found) => return found,
-                None => sleep(Duration::from_millis(10)).await,
-            }
-        }
-    })
-}
 
 /// Waits until a condition holds.
 #[track_caller]

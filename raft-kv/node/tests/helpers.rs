@@ -1,42 +1,16 @@
 //! Shared test helpers: a replicated counter, and functions that wait with a timeout.
 
-use std::panic::Location;
 use std::time::Duration;
 
 use raft_node::testing::Cluster;
 use raft_node::{DivergenceReport, NodeControl, NodeId, Replicated, State};
-use tokio::time::{sleep, timeout};
 use xtask_testing::free_ports;
 
-/// The timeout for events that must happen. Only a hanging test reaches it, even on a busy machine.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) use xtask_testing::timeouts::{WAIT_TIMEOUT, wait_for_some, with_timeout};
 
 /// The timeout of a request that must fail. After a stall of two seconds, the caller still has time
 /// to learn the reason.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Awaits a future, and panics if it takes longer than [`WAIT_TIMEOUT`].
-#[track_caller]
-pub(crate) fn with_timeout<T>(future: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
-    let location = Location::caller();
-    let limited = timeout(WAIT_TIMEOUT, future);
-    async move { (limited.await).unwrap_or_else(|_| panic!("timed out waiting at {location}")) }
-}
-
-/// Polls `find` until it returns `Some`, and panics after [`WAIT_TIMEOUT`].
-#[track_caller]
-pub(crate) fn wait_for_some<T>(
-    mut find: impl AsyncFnMut() -> Option<T>,
-) -> impl Future<Output = T> {
-    with_timeout(async move {
-        loop {
-            match find().await {
-                Some(found) => return found,
-                None => sleep(Duration::from_millis(10)).await,
-            }
-        }
-    })
-}
 
 /// Repeats a divergence check until it covers all members. On a busy machine, a member may respond
 /// too late.

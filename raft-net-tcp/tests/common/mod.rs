@@ -1,22 +1,13 @@
 //! Helpers for tests with real sockets.
 
-use std::future::Future;
-
 use raft_net_tcp::{
     AdmitAll, Client, CloseReason, ConnectError, Dial, Link, Listener, Local, NetworkConfig,
     Overflow, Peer, PeerStatus, Policy, ProcessIdentity, Role, Versions,
 };
 use tokio::io::AsyncRead;
-use tokio::time::timeout;
 
 pub(crate) use xtask_testing::clock::pause_clock_during_stalls;
-pub(crate) use xtask_testing::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts};
-
-pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    timeout(WAIT_TIMEOUT, future)
-        .await
-        .expect("it took too long")
-}
+pub(crate) use xtask_testing::timeouts::{WAIT_TIMEOUT, network_with_long_timeouts, with_timeout};
 
 /// Waits for something that other tasks of this thread do.
 pub(crate) async fn wait_until(is_done: impl Fn() -> bool) {
