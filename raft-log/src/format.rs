@@ -530,11 +530,9 @@ pub(crate) fn are_valid_log_bounds(base: RecordId, last: RecordId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use xtask_testing::hex;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
+    use super::*;
 
     fn header() -> SegmentHeader {
         SegmentHeader {

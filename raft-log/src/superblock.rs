@@ -318,6 +318,8 @@ pub(crate) fn read_full<H: FileHandle + ?Sized>(
 
 #[cfg(test)]
 mod tests {
+    use xtask_testing::hex;
+
     use super::*;
 
     /// Pins the encoding of format version 2, as `log_format.rs` specifies it.
@@ -336,11 +338,7 @@ mod tests {
             ..SuperblockContent::default()
         };
         let block = content.encode();
-        let hex: String = block[..72]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        assert_eq!(hex, GOLDEN);
+        assert_eq!(hex(&block[..72]), GOLDEN);
         assert!(block.len() == 512 && block[66..].iter().all(|&byte| byte == 0));
         assert_eq!(SuperblockContent::decode(&block), Ok(content.clone()));
 

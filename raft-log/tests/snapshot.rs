@@ -13,6 +13,7 @@ use raft_log::{
     SnapshotReadError, SnapshotWriteError, Snapshots, WriteError,
 };
 use raft_log_sim::{Fault, SimDisk};
+use xtask_testing::hex;
 
 /// A new log with this number of records, all in one term.
 fn log_with(count: u64, term: u64) -> (SimDisk, Log<SimDisk>) {
@@ -67,7 +68,6 @@ fn snapshot_files_match_the_golden_bytes() {
     let disk = SimDisk::new();
     let log = open(&disk);
     let small = write_snapshot(&log, 7, 3, b"hello").id();
-    let hex = |bytes: &[u8]| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
     let bytes = content(&disk, &snapshot_file(7, 3));
     assert_eq!((small.bytes, small.checksum), (541, 0xf309_7e1a));
     assert_eq!(

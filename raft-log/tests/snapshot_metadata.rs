@@ -12,6 +12,7 @@ use raft_log::{
     SnapshotWriteError,
 };
 use raft_log_sim::SimDisk;
+use xtask_testing::hex;
 
 fn pattern(bytes: usize, period: usize) -> Vec<u8> {
     (0..bytes).map(|at| (at % period) as u8).collect()
@@ -23,7 +24,6 @@ fn snapshot_with_metadata_matches_the_golden_bytes() {
     let log = open(&disk);
     log.snapshots().save(7, 3, b"1 2 3", b"hello").unwrap();
 
-    let hex = |bytes: &[u8]| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
     let bytes = content(&disk, &snapshot_file(7, 3));
     assert_eq!(
         hex(&bytes[..36]),

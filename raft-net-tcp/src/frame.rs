@@ -196,6 +196,8 @@ impl Header {
 
 #[cfg(test)]
 mod tests {
+    use xtask_testing::hex;
+
     use super::*;
 
     #[test]
@@ -207,8 +209,10 @@ mod tests {
             body_crc: crc32c::crc32c(b"123456789"),
         };
         let bytes = header.encode();
-        let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
-        assert_eq!(hex, "02010000070000008877665544332211839206e395fcde4d");
+        assert_eq!(
+            hex(&bytes),
+            "02010000070000008877665544332211839206e395fcde4d"
+        );
         assert_eq!(Header::decode(&bytes), Some(header));
     }
 

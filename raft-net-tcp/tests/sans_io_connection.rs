@@ -8,6 +8,7 @@ use raft_net_tcp::{
     AdmitAll, BadHello, CloseReason, Hello, Local, NetworkConfig, OtherProtocol, Policy,
     ProcessIdentity, Refusal, Role, SendError, Versions,
 };
+use xtask_testing::hex;
 
 pub(crate) const START: Duration = Duration::from_secs(100);
 
@@ -49,10 +50,6 @@ pub(crate) fn acceptor() -> Connection {
 
 pub(crate) fn take_output(connection: &mut Connection, now: Duration) -> Vec<u8> {
     connection.take_transmit(now).concat()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 pub(crate) fn take_events(connection: &mut Connection) -> Vec<Event> {

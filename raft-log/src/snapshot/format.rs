@@ -169,6 +169,8 @@ pub(crate) fn decode_mark(index: u64, term: u64, mark: &[u8]) -> Option<Snapshot
 
 #[cfg(test)]
 mod tests {
+    use xtask_testing::hex;
+
     use super::*;
 
     const HEADER: Header = Header {
@@ -176,10 +178,6 @@ mod tests {
         term: 3,
         metadata_bytes: 0,
     };
-
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
 
     /// Pins the encoding of format version 1, as `snapshot_format.rs` specifies it.
     /// `tests/snapshot.rs` has whole files.

@@ -29,3 +29,8 @@ pub mod timeouts;
 pub mod wire;
 
 pub use seeds::{seed, seeds};
+
+/// Formats bytes as lowercase hexadecimal digits, without spaces.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

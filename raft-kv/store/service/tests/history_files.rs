@@ -15,6 +15,7 @@ use raft_kv_api::{
 use raft_kv_files::history::{HistoryConfig, HistoryTask};
 use raft_kv_service::watchers::Watchers;
 use raft_log_sim::SimDisk;
+use xtask_testing::hex;
 
 use crate::history_harness::{
     Cluster, Node, SMALL_FILES, all_keys, delete, dir, empty_store, join_changes, put, query_at,
@@ -565,7 +566,6 @@ fn old_reads_and_idle_watches_do_not_scan_all_history_blocks() {
 
 #[test]
 fn history_file_matches_its_golden_bytes() {
-    let hex = |bytes: &[u8]| -> String { bytes.iter().map(|byte| format!("{byte:02x}")).collect() };
     let mut cluster = Cluster::new(1, SMALL_FILES);
     cluster.apply(&put("k", "aaaaaaaaaaaaaaaa"));
     cluster.apply(&put("k", "b"));

@@ -8,6 +8,7 @@ use raft_core::Index;
 use raft_kv_api::*;
 use raft_kv_state::{STORE_SNAPSHOT_ITEM_BYTES_MAX, Settings, Store, StoreSnapshotError};
 use raft_node_machine::{SessionSettings, Sessions};
+use xtask_testing::hex;
 
 use crate::harness::random_clients::{Clients, Step, operation, settings, step};
 use crate::harness::{self, Machine, command, put};
@@ -27,10 +28,6 @@ fn restore_error(bytes: &[u8]) -> String {
     read(bytes)
         .expect_err("the snapshot is rejected")
         .to_string()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn delete(key: &str) -> Operation {

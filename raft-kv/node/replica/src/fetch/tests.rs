@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{Boot, Incarnation, Index, MemberId, NodeId};
+use xtask_testing::hex;
 
 use super::response::unpack_blocks;
 use super::source::WINDOW_GROWTH_FACTOR_MAX;
@@ -368,12 +369,8 @@ fn response_with(content: &[u8]) -> Bytes {
 
 #[test]
 fn fetch_response_matches_golden_bytes() {
-    let hex: String = (response_with(b"ab")
-        .iter()
-        .map(|byte| format!("{byte:02x}")))
-    .collect();
     let blocks = "02000000 6162 da68f51c ffffffff 02000000 6162 56c2fbb4 00000000";
-    assert_eq!(hex, blocks.replace(' ', ""));
+    assert_eq!(hex(&response_with(b"ab")), blocks.replace(' ', ""));
 }
 
 #[test]

@@ -11,8 +11,9 @@ use raft_node_machine::wire::{ADDRESS_BYTES_MAX, RestoredState, SnapshotFile, cl
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::wire::{self, BootstrapMessage, Formed, Hello, Metadata};
+use xtask_testing::hex;
+use xtask_testing::wire::join;
 use xtask_testing::wire::strategies::{membership, payload};
-use xtask_testing::wire::{hex, join};
 
 fn member() -> impl Strategy<Value = MemberId> {
     any::<(u64, u64)>().prop_map(|(node, incarnation)| MemberId {

@@ -1,5 +1,7 @@
 //! What a checkpoint writes, and what a node reads after a restart.
 
+use xtask_testing::hex;
+
 use super::*;
 
 #[test]
@@ -121,7 +123,6 @@ fn data_file_matches_its_golden_bytes() {
     node.checkpoint().unwrap();
     let file = dir().join("data-0000000000000001-0000000001");
     let bytes = node.disk.content(&file).unwrap();
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let blocks = [
         "2800000000000000 0f053f4c",
         "020201000000056b3030303100020101 030301000000056b30303032018004b3d5f3d7b7ea9ba434 f1830830",
@@ -130,5 +131,5 @@ fn data_file_matches_its_golden_bytes() {
         "01 010c2c00 020402 94590a94",
         "3c02000000000000 9fa03227",
     ];
-    assert_eq!(hex, blocks.concat().replace(' ', ""));
+    assert_eq!(hex(&bytes), blocks.concat().replace(' ', ""));
 }
