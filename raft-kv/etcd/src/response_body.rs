@@ -7,6 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 use prost_reflect::MethodDescriptor;
 use raft_node_protocol::budget::Permit;
@@ -398,9 +399,7 @@ fn grpc_trailers(error: Option<&Status>) -> HeaderMap {
 
 /// Encodes a text for the header `grpc-message`.
 fn percent_encoded(text: &str) -> String {
-    let byte = |byte: u8| match byte {
-        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(byte).collect()
+    // Bytes outside of ASCII are always encoded.
+    const ENCODED_BYTES: &AsciiSet = &CONTROLS.add(b'%');
+    utf8_percent_encode(text, ENCODED_BYTES).to_string()
 }
