@@ -39,6 +39,7 @@ mod resolved_names_file;
 mod restore;
 pub mod restored_state;
 mod scrub;
+mod small_file;
 pub mod snapshot;
 mod system;
 mod watched_files;

@@ -15,8 +15,9 @@ use raft_core::{Index, Membership, Payload};
 use raft_log::{FileHandle, Files};
 use raft_node_machine::wire;
 
+use crate::small_file;
+
 pub const NAME: &str = "members";
-const DRAFT_NAME: &str = "members.part";
 /// The alignment of the file's two halves. They must not share a page, because a disk loses whole
 /// pages.
 const PAGE_BYTES: usize = 4096;
@@ -95,12 +96,7 @@ pub fn write<F: Files>(
     content.resize((content.len() + 4).next_multiple_of(PAGE_BYTES) - 4, 0);
     let half = [&crc32c::crc32c(&content).to_le_bytes()[..], &content].concat();
 
-    let draft = dir.join(DRAFT_NAME);
-    let file = files.create(&draft)?;
-    file.write_all_at(&half.repeat(2), 0)?;
-    file.sync_all()?;
-    files.rename(&draft, &dir.join(NAME))?;
-    files.sync_dir(dir)
+    small_file::replace(files, dir, NAME, &half.repeat(2))
 }
 
 #[cfg(test)]

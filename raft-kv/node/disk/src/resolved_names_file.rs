@@ -11,7 +11,11 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use raft_log::{FileHandle, Files};
+use raft_log::Files;
+
+use crate::small_file;
+
+const NAME: &str = "resolved-names";
 
 /// The content of the file `resolved-names`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,7 +27,7 @@ pub struct ResolvedNames {
 impl ResolvedNames {
     /// Returns the path of the file `resolved-names` in a data directory.
     pub fn path(dir: &Path) -> PathBuf {
-        dir.join("resolved-names")
+        dir.join(NAME)
     }
 
     /// Reads the file `resolved-names`. Returns `None` if it does not exist.
@@ -42,14 +46,7 @@ impl ResolvedNames {
 
     /// Replaces the file `resolved-names`, atomically and durably.
     pub fn write(&self, files: &impl Files, dir: &Path) -> io::Result<()> {
-        let path = Self::path(dir);
-        let draft = path.with_extension("part");
-
-        let file = files.create(&draft)?;
-        file.write_all_at(self.encode().as_bytes(), 0)?;
-        file.sync_all()?;
-        files.rename(&draft, &path)?;
-        files.sync_dir(dir)
+        small_file::replace(files, dir, NAME, self.encode().as_bytes())
     }
 
     fn encode(&self) -> String {
