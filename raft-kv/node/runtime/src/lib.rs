@@ -9,6 +9,7 @@
 //!   ([`HttpPort`]).
 //! - `peers` exchanges messages with the other nodes.
 //! - `clients` checks requests, limits them, and sends the responses.
+//! - `inbox` has the queues through which the other modules reach the node loop.
 //! - `node_loop` passes all events to the replica, and executes its actions.
 //! - `threads` run the blocking work, above all disk I/O, outside the node loop.
 //! - [`monitoring`] defines a node's status, health and metrics.
@@ -20,6 +21,7 @@ mod clients;
 mod cluster_retirement;
 mod config;
 mod handle;
+mod inbox;
 mod launch;
 mod leadership;
 mod lifecycle;

@@ -27,11 +27,11 @@ use crate::any_service::AnyService;
 use crate::clients::in_process::LocalClients;
 use crate::clients::node_loop_requests::{LoopRequest, ReadCallback, RequestQueue, internal_read};
 use crate::config::NodeConfig;
+use crate::inbox::LocalEvent;
 use crate::launch::{Application, RunningNode, StartError, launch};
 use crate::lifecycle::Lifecycle;
 use crate::monitoring::{LogTail, MonitorRequest};
 use crate::node_control::{NodeControl, NodeError, SharedNode};
-use crate::node_loop::inbox::LocalEvent;
 use crate::service::{BackendOf, ProtocolOf, Service};
 use crate::threads::node_thread::NodeThread;
 

@@ -12,7 +12,7 @@ use raft_node_replica::Backend;
 use raft_node_replica::ticks::ticks_in;
 
 use super::NodeLoop;
-use super::inbox::ScrubEvent;
+use crate::inbox::ScrubEvent;
 use crate::service::Service;
 use crate::threads::scrub::ScrubJob;
 

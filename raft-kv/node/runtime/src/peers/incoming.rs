@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::process_verification::{UnverifiedConnection, VerifiedPeers};
 use crate::config::check_address;
-use crate::node_loop::inbox::QueuedPeerEvent;
+use crate::inbox::QueuedPeerEvent;
 
 /// Limit on the bytes of one peer's frames that wait for the node loop. At the limit, the peer's
 /// connection is not read.

@@ -25,7 +25,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use crate::clients::{Clients, socket};
 use crate::cluster_retirement::RetirementNotice;
-use crate::node_loop::inbox::{Inbox, LocalEvent};
+use crate::inbox::{Inbox, LocalEvent};
 use crate::peers::incoming::serve_peer;
 use crate::service::Service;
 use handshake::HandshakePolicy;

@@ -11,7 +11,7 @@ use raft_node_disk::{BackendFiles, NodeFiles, ThreadRole, WatchedFiles, Worker, 
 use raft_node_replica::{Backend, DiskEvent, Lane, WorkerJob};
 
 use super::on_demand_thread::OnDemandThread;
-use crate::node_loop::inbox::{LocalEvent, LocalQueue};
+use crate::inbox::{LocalEvent, LocalQueue};
 use crate::platform;
 
 /// The job queues of the disk worker threads, one for each lane. The queues are unbounded: the node

@@ -9,7 +9,7 @@ use raft_node_disk::{DirectoryMonitor, WatchedFiles};
 use raft_node_replica::{Backend, DiskEvent};
 
 use super::on_demand_thread::OnDemandThread;
-use crate::node_loop::inbox::{LocalEvent, LocalQueue};
+use crate::inbox::{LocalEvent, LocalQueue};
 
 /// Starts the thread that writes the log. It reports durable writes and failures through `events`.
 pub(crate) fn spawn_writer<T: Backend>(

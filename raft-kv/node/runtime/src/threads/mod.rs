@@ -47,7 +47,7 @@ use raft_log::writer::Writer;
 use raft_node_disk::{BackendFiles, DirectoryMonitor, NodeFiles, WatchedFiles};
 use raft_node_replica::{Backend, DiskEvent, panic_message};
 
-use crate::node_loop::inbox::{LocalEvent, LocalQueue};
+use crate::inbox::{LocalEvent, LocalQueue};
 use disk_workers::DiskWorkers;
 use on_demand_thread::OnDemandThread;
 use scrub::{MissingFileChecker, ScrubJob};

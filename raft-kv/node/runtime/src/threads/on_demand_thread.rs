@@ -11,7 +11,7 @@ use std::time::Duration;
 use raft_node_replica::Backend;
 
 use super::{report_thread_failure, spawn_thread};
-use crate::node_loop::inbox::LocalQueue;
+use crate::inbox::LocalQueue;
 
 /// An on-demand thread exits after this long without a job. Starting a thread takes less than a
 /// thousandth of this time.
@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
     use crate::AnyService;
-    use crate::node_loop::inbox::inbox;
+    use crate::inbox::inbox;
 
     /// Submits each job while the previous job's thread is exiting, or soon after.
     #[test]

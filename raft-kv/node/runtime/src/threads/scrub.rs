@@ -15,7 +15,7 @@ use raft_node_replica::{Backend, DiskEvent};
 
 use super::on_demand_thread::OnDemandThread;
 use super::spawn_thread;
-use crate::node_loop::inbox::{LocalEvent, LocalQueue, ScrubEvent};
+use crate::inbox::{LocalEvent, LocalQueue, ScrubEvent};
 
 /// A request to start a scrub, which cancels the scrub in progress.
 pub(crate) struct ScrubJob<T: Backend> {
