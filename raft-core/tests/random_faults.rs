@@ -41,7 +41,7 @@ struct FaultPercents {
     delay_writes: u64,
     cut_link: u64,
     slow: u64,
-    request_random_membership_change: u64,
+    membership_change: u64,
     transfer: u64,
     disk_full: u64,
     /// The percentage of restarts that find a corrupt disk.
@@ -80,7 +80,7 @@ fn run(seed: u64) -> [u64; 6] {
         delay_writes: pick(20),
         cut_link: pick(6),
         slow: pick(60),
-        request_random_membership_change: pick(8),
+        membership_change: pick(8),
         transfer: pick(4),
         disk_full: pick(50),
         corruption: pick(100),
@@ -98,9 +98,7 @@ fn run(seed: u64) -> [u64; 6] {
     Checker::check_log_matching(&cluster.nodes);
     heal(&mut cluster);
     // A voter that was added recently may lack committed entries, and needs disk space for them.
-    if faults.request_random_membership_change == 0
-        && cluster.checker.disks_before_corruption.is_empty()
-    {
+    if faults.membership_change == 0 && cluster.checker.disks_before_corruption.is_empty() {
         read_on_full_disks(&mut cluster);
     }
     free_disks_and_assert_convergence(&mut cluster);
@@ -204,7 +202,7 @@ fn one_step(
             }
         }
     }
-    if rng.chance(faults.request_random_membership_change) {
+    if rng.chance(faults.membership_change) {
         request_random_membership_change(cluster, rng);
     }
     if rng.chance(faults.transfer)

@@ -23,7 +23,7 @@ pub struct SearchResult {
 /// A violated property, with a shortest path to it.
 pub struct Violation {
     pub description: String,
-    pub describe_path: Vec<String>,
+    pub path: Vec<String>,
 }
 
 /// The visited states in order, each with the state before it. Only a fingerprint of each is
@@ -175,7 +175,7 @@ pub fn explore(
         is_complete: violation.is_none() && waiting.iter().all(VecDeque::is_empty),
         violation: violation.map(|(description, at, last)| Violation {
             description,
-            describe_path: describe_path(world, start, &visited, at, last),
+            path: describe_path(world, start, &visited, at, last),
         }),
     }
 }

@@ -189,10 +189,7 @@ fn print_result(explored: &SearchResult) {
     match &explored.violation {
         Some(violation) => {
             println!("   BROKEN: {}", violation.description);
-            violation
-                .describe_path
-                .iter()
-                .for_each(|line| println!("   {line}"));
+            violation.path.iter().for_each(|line| println!("   {line}"));
         }
         None if explored.is_complete => println!("   nothing left to explore, and nothing broken"),
         None => println!("   GIVEN UP: more states than there is room for"),

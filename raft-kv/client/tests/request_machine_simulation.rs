@@ -55,7 +55,7 @@ enum Event {
 struct FaultRates {
     lost_frame: u64,
     late_frame: u64,
-    refuse_connection: u64,
+    refused_connection: u64,
     unknown_outcome: u64,
     busy: u64,
     other_sessions: u64,
@@ -95,7 +95,7 @@ impl World {
         let fault_rates = FaultRates {
             lost_frame: chance(15),
             late_frame: chance(10),
-            refuse_connection: chance(60),
+            refused_connection: chance(60),
             unknown_outcome: chance(30),
             busy: chance(20),
             other_sessions: chance(40),
@@ -350,7 +350,7 @@ impl World {
                     self.connections.insert(connection, node);
                     // Some status requests use the address of a node that does not exist.
                     let fails =
-                        node > NODES || self.rng.percent(self.fault_rates.refuse_connection);
+                        node > NODES || self.rng.percent(self.fault_rates.refused_connection);
                     let delay = self.delay().min(Duration::from_secs(1));
                     self.schedule(
                         delay,
@@ -487,7 +487,7 @@ fn without_faults_most_requests_get_a_reply() {
     world.fault_rates = FaultRates {
         lost_frame: 0,
         late_frame: 0,
-        refuse_connection: 0,
+        refused_connection: 0,
         unknown_outcome: 0,
         busy: 0,
         other_sessions: 0,

@@ -22,7 +22,7 @@ pub(crate) struct MessageEncoder<'a> {
 
 /// A serde visitor that encodes a JSON value as a protobuf field.
 struct FieldEncoder<'a> {
-    encode_varint_field: u32,
+    field_number: u32,
     kind: &'a Kind,
     shape: ValueShape,
     out: &'a mut Vec<u8>,
@@ -82,7 +82,7 @@ impl<'de> Visitor<'de> for MessageEncoder<'_> {
 
             let start = self.out.len();
             fields.next_value_seed(FieldEncoder {
-                encode_varint_field: field.number(),
+                field_number: field.number(),
                 kind: &field.kind(),
                 shape: if field.is_list() {
                     ValueShape::List
@@ -135,17 +135,13 @@ impl<'de> DeserializeSeed<'de> for FieldEncoder<'_> {
 
 impl FieldEncoder<'_> {
     fn encode_varint_field<E: Error>(self, value: u64) -> Result<(), E> {
-        encode_key(self.encode_varint_field, WireType::Varint, self.out);
+        encode_key(self.field_number, WireType::Varint, self.out);
         encode_varint(value, self.out);
         Ok(())
     }
 
     fn encode_bytes<E: Error>(self, bytes: &[u8]) -> Result<(), E> {
-        encode_key(
-            self.encode_varint_field,
-            WireType::LengthDelimited,
-            self.out,
-        );
+        encode_key(self.field_number, WireType::LengthDelimited, self.out);
         encode_varint(bytes.len() as u64, self.out);
         self.out.extend_from_slice(bytes);
         Ok(())
@@ -258,7 +254,7 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
 
         loop {
             let element = FieldEncoder {
-                encode_varint_field: self.encode_varint_field,
+                field_number: self.field_number,
                 kind: self.kind,
                 shape: ValueShape::Element,
                 out: &mut *self.out,
@@ -277,7 +273,7 @@ impl<'de> Visitor<'de> for FieldEncoder<'_> {
         };
 
         let out = self.out;
-        encode_key(self.encode_varint_field, WireType::LengthDelimited, out);
+        encode_key(self.field_number, WireType::LengthDelimited, out);
         // The length is known only at the end, so reserve bytes for it.
         let start = out.len() + NESTED_LENGTH_BYTES;
         out.resize(start, 0);

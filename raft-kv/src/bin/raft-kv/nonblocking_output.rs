@@ -16,7 +16,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A bounded queue of output lines, which a background thread writes to a file.
 pub(crate) struct LineQueue {
-    lock_state: Mutex<QueueState>,
+    state: Mutex<QueueState>,
     /// Signals that lines were queued or written.
     changed: Condvar,
 }
@@ -32,7 +32,7 @@ struct QueueState {
 impl LineQueue {
     pub(crate) const fn new() -> Self {
         Self {
-            lock_state: Mutex::new(QueueState {
+            state: Mutex::new(QueueState {
                 lines: Vec::new(),
                 is_writing: false,
                 dropped_lines: 0,
@@ -42,9 +42,7 @@ impl LineQueue {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, QueueState> {
-        self.lock_state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues lines that must not be dropped, even if they exceed the capacity.

@@ -439,12 +439,12 @@ mod tests {
     fn user_and_role_quotas_override_the_default_share() {
         let mut cluster = Cluster::new();
         let mut access = Access::default();
-        for (role, percent) in [("small", 10), ("large", 20)] {
-            let role_of = Role {
+        for (name, percent) in [("small", 10), ("large", 20)] {
+            let role = Role {
                 data_percent: Some(percent),
                 ..Role::default()
             };
-            access.roles.insert(role.into(), role_of);
+            access.roles.insert(name.into(), role);
         }
         for (name, roles, data_percent) in [
             ("batch", &["small", "large"][..], None),
