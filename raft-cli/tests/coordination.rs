@@ -245,7 +245,8 @@ fn keep_alive_runs_until_the_lease_ends() {
     }
 }
 
-/// Known fault F-C11.
+/// A client must not go on using a lock after it has lost its lease, as Jepsen found in etcd:
+/// <https://jepsen.io/analyses/etcd-3.4.3>.
 #[test]
 fn a_write_with_a_stale_fencing_token_is_rejected() {
     let env = TestEnv::new(1);
@@ -282,7 +283,7 @@ fn a_write_with_a_stale_fencing_token_is_rejected() {
     env.run_cli(&["get", "k"]).assert_prints("2\n");
 }
 
-/// Known fault F-C9.
+/// A watch must not repeat events or go back when it moves to another node.
 #[test]
 fn a_watch_prints_every_event_while_nodes_restart() {
     let mut env = TestEnv::new(3);
@@ -424,7 +425,8 @@ fn elect_observe_prints_the_leader_and_each_change() {
     assert_eq!(observe.next_line(), "-\n");
 }
 
-/// As after a restore: another cluster responds at the same address. F-C16.
+/// As after a restore: another cluster responds at the same address. Clients must not wait forever
+/// for the old cluster.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn long_running_commands_fail_when_the_cluster_is_replaced() {

@@ -521,7 +521,7 @@ fn range_exits_with_0_if_its_output_pipe_is_closed() {
     );
 }
 
-/// Known fault F-C2.
+/// A timeout is no definite failure, because the write may still be applied.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn an_unknown_outcome_exits_with_7_and_not_applied_with_6() {

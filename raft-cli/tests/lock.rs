@@ -465,7 +465,7 @@ fn killing_the_watchdog_also_ends_a_job_in_another_session() {
 }
 
 /// The inner lock is still held. Without the outer lock, its command would get ten seconds after
-/// SIGTERM. F-C11.
+/// SIGTERM.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn losing_the_outer_lock_kills_the_command_of_a_nested_lock() {
@@ -499,7 +499,7 @@ fn losing_the_outer_lock_kills_the_command_of_a_nested_lock() {
     );
 }
 
-/// The holder learns from its own clock that the lock may be lost. F-C11.
+/// The holder learns from its own clock that the lock may be lost.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn an_unresponsive_cluster_ends_the_command_before_the_lease_expires() {

@@ -182,7 +182,7 @@ fn without_a_renewal_the_command_gets_sigterm() {
     assert!(is_group_gone(group));
 }
 
-/// Known fault F-C11.
+/// The command must not still run when the next holder starts.
 #[test]
 fn a_command_that_ignores_sigterm_is_killed_with_its_group() {
     // Both processes must ignore the signal before either creates the file.
@@ -234,7 +234,7 @@ fn a_lost_lock_kills_the_command_at_once() {
     assert!(is_group_gone(group));
 }
 
-/// Known fault F-C11.
+/// The command must not still run when the next holder starts.
 #[test]
 fn the_command_is_ended_when_the_lock_holder_disconnects() {
     let polite = "trap 'echo > asked; exit 0' TERM; echo > ready; while :; do sleep 0.01; done";
@@ -315,7 +315,7 @@ fn a_watchdog_ignores_signals_until_the_command_ends() {
     assert_eq!(watchdog.next_report(), ended_report("Exited", 6, "Exit"));
 }
 
-/// As in a paused container: all processes are stopped until the deadline has passed. F-C11.
+/// As in a paused container: all processes are stopped until the deadline has passed.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_watchdog_paused_past_the_deadline_kills_the_command_on_resuming() {
@@ -342,7 +342,7 @@ fn a_watchdog_paused_past_the_deadline_kills_the_command_on_resuming() {
     assert!(is_group_gone(group));
 }
 
-/// The kernel kills the command. The holder kills the rest of its group. F-C11.
+/// The kernel kills the command. The holder kills the rest of its group.
 #[test]
 #[cfg(target_os = "linux")]
 fn the_command_dies_when_the_watchdog_is_killed() {

@@ -151,7 +151,7 @@ fn ticks_with_slow_disks(seed: u64) -> u64 {
     network.now - died_at
 }
 
-/// Two candidates must not depose each other again and again. F-P23.
+/// Two candidates must not depose each other again and again.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn elections_end_although_disks_are_slow() {

@@ -1,6 +1,6 @@
-//! No sequence of inputs makes the core panic, in any role (F-P20, F-N4). The inputs include
-//! arbitrary envelopes, wrong and late results from the driver, and crashes. The same inputs always
-//! have the same effects.
+//! No sequence of inputs makes the core panic, in any role. The inputs include arbitrary envelopes,
+//! wrong and late results from the driver, and crashes. The same inputs always have the same
+//! effects.
 //!
 //! `attack/mod.rs` describes the checks, which the fuzzer uses too.
 
@@ -55,7 +55,7 @@ proptest! {
     }
 
     /// A single voter says again and again that the node was removed. The node still campaigns, and
-    /// the vote of the third one is enough (F-M7).
+    /// the vote of the third one is enough.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
     fn false_removal_notices_from_one_voter_are_ignored(

@@ -234,10 +234,10 @@ proptest! {
         assert_log_is_repaired(&leader, &follower);
     }
 
-    /// F-P7, F-P9, F-N2: an idle cluster receives all messages of its history again, twice. No
-    /// term, vote, log, commit index, role or leader changes, nothing is applied again, and no
-    /// match index decreases. The responses change nothing either. The same is true with entries
-    /// that all nodes have, but that are not committed.
+    /// An idle cluster receives all messages of its history again, twice. No term, vote, log,
+    /// commit index, role or leader changes, nothing is applied again, and no match index
+    /// decreases. The responses change nothing either. The same is true with entries that all nodes
+    /// have, but that are not committed.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
     fn duplicated_old_messages_change_no_state(

@@ -69,7 +69,7 @@ fn memory_growth_until(raft: &mut Raft, entries: u64) -> i64 {
     kept.bytes_current
 }
 
-/// Only this thread is measured, because the test harness has others. F-O8.
+/// Only this thread is measured, because the test harness has others.
 #[test]
 fn memory_does_not_grow_with_the_log() {
     let mut small = None;

@@ -1,8 +1,8 @@
 //! Partial partitions, in which only some nodes can reach each other.
 //!
 //! If a node can exchange messages with a majority, the cluster must elect a leader, keep it, and
-//! commit. It must also keep the leader when the network heals (thesis §4.2.3, §6.2, §9.6; F-P14,
-//! F-P15, F-N1). The first part needs CheckQuorum, and the second one needs pre-votes.
+//! commit. It must also keep the leader when the network heals (thesis §4.2.3, §6.2, §9.6). The
+//! first part needs CheckQuorum, and the second one needs pre-votes.
 
 use crate::harness::{Cluster, short_timeouts};
 use raft_core::Outcome;

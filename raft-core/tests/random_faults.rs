@@ -3,8 +3,6 @@
 //!
 //! Every step checks the safety properties. At the end, all faults stop, and the cluster must elect
 //! a leader, commit, and have equal logs.
-//!
-//! Known faults F-M2, F-M6, F-M7, F-N1, F-N2, F-P2, F-P14, F-S1, F-S4, F-S12.
 
 use crate::harness::{Checker, Cluster, short_timeouts};
 use crate::slow_leaders::cpu_wait_of;
@@ -233,7 +231,7 @@ fn one_step(
             cluster.deliver(envelope);
         }
     }
-    // Repeat a very old message (F-N2).
+    // Repeat a very old message.
     if rng.chance(faults.repeat / 4) && !old_messages.is_empty() {
         let envelope = old_messages[rng.below(old_messages.len() as u64) as usize].clone();
         cluster.deliver(envelope);

@@ -87,8 +87,8 @@ fn snapshot_that_contradicts_appended_entries_causes_no_panic() {
     raft.tick(1);
 }
 
-/// F-M4: a learner catches up, and is replaced by another incarnation before it is promoted. The
-/// new one must catch up by itself.
+/// A learner catches up, and is replaced by another incarnation before it is promoted. The new one
+/// must catch up by itself.
 #[test]
 fn new_incarnation_of_a_learner_must_catch_up_before_promotion() {
     let mut raft = single_voter_leader();

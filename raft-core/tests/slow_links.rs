@@ -90,9 +90,9 @@ impl SlowNetwork {
     }
 }
 
-/// F-P17: node 3 returns to an idle cluster, whose new leader knows nothing about it. Its log must
-/// be repaired, with round trips that are shorter and longer than a heartbeat interval. So a
-/// conflict must count, whichever copy of the probe it responds to.
+/// Node 3 returns to an idle cluster, whose new leader knows nothing about it. Its log must be
+/// repaired, with round trips that are shorter and longer than a heartbeat interval. So a conflict
+/// must count, whichever copy of the probe it responds to.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn follower_log_is_repaired_at_any_round_trip_time() {
@@ -236,7 +236,6 @@ fn batch_above_the_uncommitted_limit_is_rejected_unless_it_has_one_command() {
 }
 
 /// A follower whose disk hangs receives many requests. Its held responses must not fill the memory.
-/// F-O8.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn responses_waiting_for_a_hung_disk_are_bounded() {
@@ -254,8 +253,8 @@ fn responses_waiting_for_a_hung_disk_are_bounded() {
     cluster.deliver_all();
 }
 
-/// F-O8: a restarted node replays a long log while new entries arrive. They must not fill the
-/// memory. The state machine is so slow that it never completes a job.
+/// A restarted node replays a long log while new entries arrive. They must not fill the memory. The
+/// state machine is so slow that it never completes a job.
 #[test]
 fn log_cache_is_bounded_while_a_node_replays_its_log() {
     let mut config = Config::new(7);
@@ -311,8 +310,8 @@ fn log_cache_is_bounded_while_a_node_replays_its_log() {
     }
 }
 
-/// F-O8: followers can commit entries without the leader's disk. The leader must reject commands
-/// before too many entries wait for its disk.
+/// Followers can commit entries without the leader's disk. The leader must reject commands before
+/// too many entries wait for its disk.
 #[test]
 fn log_cache_is_bounded_on_a_leader_with_a_slow_disk() {
     const BYTES_MAX: usize = 1 << 16;
@@ -346,8 +345,8 @@ fn log_cache_is_bounded_on_a_leader_with_a_slow_disk() {
     assert!((200..=300).contains(&accepted), "{accepted} were accepted");
 }
 
-/// F-O6: a voter with a full disk accepts a few commands, without which nothing could be committed.
-/// They must fit into the reserve of its log. Otherwise it could not store a vote after them.
+/// A voter with a full disk accepts a few commands, without which nothing could be committed. They
+/// must fit into the reserve of its log. Otherwise it could not store a vote after them.
 #[test]
 fn voter_with_a_full_disk_accepts_only_commands_that_fit_its_reserve() {
     for (commands, taken) in [(10, true), (20, false)] {

@@ -83,7 +83,6 @@ fn options(backup: PathBuf, data_dir: PathBuf) -> RestoreOptions {
     RestoreOptions::new(backup, 1, data_dir, [(1, "127.0.0.1:7000")])
 }
 
-/// Known fault F-O3.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn every_changed_or_missing_byte_of_a_backup_is_detected() {
@@ -346,7 +345,7 @@ fn a_backup_replaces_the_target_of_a_link_and_not_the_link() {
 }
 
 /// The old cluster may have applied the command after the backup, so the new one must not apply it
-/// again. F-O3.
+/// again.
 #[test]
 fn a_session_of_the_old_cluster_has_ended_after_a_restore() {
     let mut store = sample_store();
@@ -509,7 +508,7 @@ async fn restored_cluster(backup: &Path, dir: &Path, size: u64) -> (Vec<Server>,
     (servers, client_of(&cluster[&1]))
 }
 
-/// Known fault F-O3.
+/// Revisions must not decrease after a restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_never_reuses_a_fencing_token_or_lease_or_continues_a_watch() {
     let home = tempfile::tempdir().unwrap();

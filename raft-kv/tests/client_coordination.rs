@@ -27,7 +27,7 @@ async fn wait_for_contenders(client: &Client, lock: &str, count: u64) {
         .await;
 }
 
-/// The watch receives each change once, even if its node or the leader stops. F-C8, F-C9.
+/// The watch receives each change once, even if its node or the leader stops.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_watch_continues_while_nodes_restart() {
@@ -57,7 +57,7 @@ async fn a_watch_continues_while_nodes_restart() {
 }
 
 /// A new leader gives every lease its full time. So the client keeps the lock, and the next client
-/// gets it only after the release. F-C12.
+/// gets it only after the release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_lock_survives_a_change_of_leader_and_is_granted_in_order() {
@@ -85,7 +85,7 @@ async fn a_lock_survives_a_change_of_leader_and_is_granted_in_order() {
     other.put("k", "2").if_lock(&next).await.unwrap();
 }
 
-/// The holder knows that the lock is lost before another client can get it. F-C11.
+/// The holder knows that the lock is lost before another client can get it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partitioned_holder_loses_its_lock_by_its_own_clock() {
     let mut nodes = Nodes::start(3).await;
@@ -147,7 +147,7 @@ async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
     assert_eq!(client.lease_info(lease).await.unwrap(), None);
 }
 
-/// Known fault F-C10.
+/// The watch must not continue silently with a gap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_from_a_compacted_revision_fails_and_names_the_oldest_revision() {
     let nodes = Nodes::start(1).await;
@@ -165,7 +165,7 @@ async fn a_watch_from_a_compacted_revision_fails_and_names_the_oldest_revision()
 }
 
 /// Changes that a slow watcher has not taken stay in the store. They do not delay writes on the
-/// same connection. F-C8, F-C9.
+/// same connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_slow_watch_delays_no_request_and_misses_no_change() {

@@ -6,7 +6,6 @@ use crate::node_harness::with_timeout;
 use crate::tls::Nodes;
 
 /// The connections between the nodes stay open, so only the leader itself can notice the expiry.
-/// F-O16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_whose_certificate_has_expired_is_replaced() {

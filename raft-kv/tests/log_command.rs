@@ -166,7 +166,7 @@ fn assert_range_and_text_output(killed: &StoppedNode, count: usize) {
     );
 }
 
-/// F-L4: `verify` and `serve` report the same position.
+/// `verify` and `serve` report the same position. Neither mistakes bit rot for a torn tail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn verify_and_serve_report_a_flipped_bit() {
     let stopped = StoppedNode::by_signal(Signal::TERM).await;

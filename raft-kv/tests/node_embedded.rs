@@ -169,7 +169,7 @@ async fn a_command_that_cannot_be_applied_ends_the_node() {
 }
 
 /// The `cluster` of the wiped node does not list the member that was added later, so it can ask
-/// nobody. That member is a learner, so it leads no cluster and starts no election. F-O14.
+/// nobody. That member is a learner, so it leads no cluster and starts no election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_member_bootstraps_no_second_cluster() {
     let home = tempfile::tempdir().unwrap();

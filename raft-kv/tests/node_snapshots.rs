@@ -148,7 +148,7 @@ fn files(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Known faults F-O13, F-S7.
+/// The installation of a snapshot must not leave temporary files behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {

@@ -88,7 +88,7 @@ async fn start(config: &NodeConfig, version_max: u16) -> NodeHandle<Counter> {
     node.timeout(WAIT_TIMEOUT)
 }
 
-/// Known fault F-O1.
+/// In a rolling upgrade, an entry of the new release must not be written too early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_version_rises_only_after_the_last_node_is_upgraded() {
     let home = tempfile::tempdir().unwrap();
@@ -117,7 +117,6 @@ async fn the_cluster_version_rises_only_after_the_last_node_is_upgraded() {
     }
 }
 
-/// Known fault F-O1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_release_stops_on_an_upgraded_directory() {
     let home = tempfile::tempdir().unwrap();

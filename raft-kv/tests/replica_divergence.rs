@@ -71,7 +71,6 @@ async fn hashes(client: &Client) -> Option<BTreeMap<u64, u64>> {
     indexes.find_map(|index| nodes.iter().map(|node| at(node, index)).collect())
 }
 
-/// Known fault F-O12.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_node_with_a_diverged_state_is_found_by_its_hashes() {

@@ -97,7 +97,7 @@ async fn start(config: ServerConfig) -> Server {
     server
 }
 
-/// Known fault F-O3.
+/// After a restore, members of the old cluster must not come back into service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {

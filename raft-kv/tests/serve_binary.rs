@@ -437,7 +437,8 @@ fn a_port_in_use_causes_exit_status_1() {
     );
 }
 
-/// Known faults F-L14, F-L15, F-M10.
+/// Two processes must not share a directory or an identity, and a node must not start on another
+/// node's directory.
 #[test]
 fn an_unusable_data_directory_causes_exit_status_3() {
     let home = tempfile::tempdir().unwrap();
@@ -562,7 +563,7 @@ fn a_member_list_that_differs_from_the_membership_is_logged() {
 /// The n-th sync of each thread fails, for every n from the first sync in a new directory to those
 /// of a leader. The process logs one line and exits with status 1, so that it is restarted. It must
 /// not try the sync again: the kernel has dropped the pages by then, so a second sync would appear
-/// to succeed. F-L8.
+/// to succeed.
 #[test]
 #[ignore = "needs strace"]
 fn a_failed_sync_causes_exit_status_1() {
@@ -621,7 +622,7 @@ fn a_failed_sync_causes_exit_status_1() {
 }
 
 /// The node's open files still work, so it could go on and acknowledge writes that no restart
-/// finds. F-O15.
+/// finds.
 #[test]
 fn a_lost_data_directory_causes_exit_status_3() {
     let home = tempfile::tempdir().unwrap();

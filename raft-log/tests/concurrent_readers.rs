@@ -134,7 +134,7 @@ fn read(reader: &Reader, history: &History, seed: u64) -> u64 {
     reads
 }
 
-/// Known fault F-L11.
+/// The state in memory must never be ahead of the disk.
 #[test]
 fn concurrent_readers_see_only_acknowledged_log_states() {
     let dir = tempfile::tempdir().unwrap();

@@ -428,28 +428,31 @@ fn recycled_test_log(close: bool) -> TestLog {
     test_log
 }
 
-/// Known faults F-L3, F-L12, F-L16, F-L18, F-L20.
+/// The log must not mistake zeros for its end, trust a corrupt length field, or overlook a file
+/// that is missing or contradicts its name.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn corruption_after_a_clean_close_is_detected_or_harmless() {
     sweep(&TestLog::new(&three_segments(), true, options()));
 }
 
-/// Known fault F-L4.
+/// Bit rot must not be mistaken for a torn tail, because that would truncate committed entries.
+/// Alagappan et al. found this fault in several stores:
+/// <https://www.usenix.org/conference/fast18/presentation/alagappan>.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn corruption_after_a_crash_is_detected_trimmed_or_harmless() {
     sweep(&TestLog::new(&three_segments(), false, options()));
 }
 
-/// Known fault F-L3.
+/// Zeros must not be mistaken for the end of the log.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn corrupt_recycled_segment_after_a_clean_close_is_detected_or_harmless() {
     sweep(&recycled_test_log(true));
 }
 
-/// Known fault F-L4.
+/// Bit rot must not be mistaken for a torn tail.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn corrupt_recycled_segment_after_a_crash_is_detected_trimmed_or_harmless() {
@@ -521,7 +524,7 @@ fn corrupt_at_random(test_log: &TestLog, seed: u64, tally: &mut VerdictCounts) -
     ))
 }
 
-/// Known faults F-L3, F-L4.
+/// Zeros must not be mistaken for the end of the log, nor bit rot for a torn tail.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn random_corruption_of_large_segments_yields_no_wrong_record() {
@@ -568,7 +571,8 @@ fn every_prefix_of_the_last_write(test_log: &TestLog) {
     }
 }
 
-/// Known faults F-L1, F-L2.
+/// A torn tail must not be fatal or hide later records, whether it ends within the header or the
+/// body of a record.
 #[test]
 fn every_prefix_of_the_last_write_is_trimmed() {
     every_prefix_of_the_last_write(&TestLog::new(&three_segments(), false, options()));

@@ -14,7 +14,7 @@ fn closed_log() -> (SimDisk, History) {
     build(&options(), &three_segments(), true)
 }
 
-/// Files of another log, older files and missing files are distinguished. F-L6, F-L16.
+/// Files of another log, older files and missing files are distinguished.
 #[test]
 fn files_of_other_logs_and_old_copies_are_distinguished() {
     let (older, _) = build(&options(), &three_segments()[..1], true);
@@ -37,7 +37,7 @@ fn files_of_other_logs_and_old_copies_are_distinguished() {
 }
 
 /// After a clean close, both copies of the superblock contain the end of the log. So losing one
-/// hides no other corruption. F-L20.
+/// hides no other corruption.
 #[test]
 fn log_opens_with_one_intact_superblock_copy() {
     let (disk, history) = closed_log();
@@ -158,7 +158,7 @@ fn corruption_at_the_end_looks_like_an_incomplete_write() {
 }
 
 /// A later version is distinguished from corruption, in each kind of file, also if only one copy of
-/// the superblock has it. F-L22.
+/// the superblock has it.
 #[test]
 fn newer_format_version_is_not_reported_as_corruption() {
     for (path, copies) in [

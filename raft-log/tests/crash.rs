@@ -179,7 +179,8 @@ fn sweep_random_workloads(seeds: std::ops::Range<u64>) {
 }
 
 /// After a crash at any moment, also during recovery, all acknowledged batches are there, and any
-/// other batch is there completely or not at all. F-L1.
+/// other batch is there completely or not at all. A torn tail must not be fatal or hide later
+/// records.
 #[test]
 fn acknowledged_batches_survive_a_power_loss_at_every_operation() {
     let tally = run_sweep("scripted");
@@ -198,7 +199,8 @@ fn acknowledged_batches_survive_a_power_loss_at_every_operation() {
     ]);
 }
 
-/// The file of the vote's segment is used again, and still contains its old bytes. F-L13.
+/// The file of the vote's segment is used again, and still contains its old bytes. The term and the
+/// vote must not be lost with the segment that holds them.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn vote_survives_the_recycling_of_its_segment() {
@@ -267,7 +269,7 @@ const SNAPSHOT_OPERATIONS: [&str; 7] = [
 ];
 
 /// The log opens with its newest snapshot, wherever a crash came between file, name, mark and
-/// compaction. F-L17, F-L23, F-L27.
+/// compaction.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn newest_snapshot_survives_power_loss() {
@@ -276,7 +278,7 @@ fn newest_snapshot_survives_power_loss() {
     tally.assert_reached(&SNAPSHOT_OPERATIONS);
 }
 
-/// A log that a snapshot replaces is either the old one or the new one. F-L23.
+/// A log that a snapshot replaces is either the old one or the new one.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn snapshot_install_is_atomic_under_power_loss() {
@@ -285,14 +287,14 @@ fn snapshot_install_is_atomic_under_power_loss() {
     tally.assert_reached(&SNAPSHOT_OPERATIONS);
 }
 
-/// Known faults F-L7, F-L12.
+/// Truncated records must not reappear, and file names must not contradict file contents.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn random_workloads_0_and_1_survive_power_loss() {
     sweep_random_workloads(0..2);
 }
 
-/// Known fault F-L19.
+/// A power loss may leave the data of a file durable, but not its size.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn random_workloads_4_and_5_survive_power_loss() {

@@ -195,7 +195,8 @@ fn kinds_and_files<'a>(
     sites.into_iter().map(file).collect()
 }
 
-/// The sweep finds nothing without a missing sync, and notices each kind. F-L9.
+/// The sweep finds nothing without a missing sync, and notices each kind. That includes the sync of
+/// a directory.
 #[test]
 fn crash_sweep_detects_each_kind_of_missing_sync() {
     sweep_result(&SkippedSyncs::Nothing).unwrap();

@@ -109,7 +109,7 @@ fn append_until_full(log: &mut Log, mut index: u64) -> u64 {
     }
 }
 
-/// With and without the thread that prepares segments. F-L10.
+/// With and without the thread that prepares segments.
 #[test]
 #[ignore = "needs mounts"]
 fn log_on_a_full_file_system_resumes_when_space_is_freed() {
@@ -177,7 +177,7 @@ fn wait_for(
     }
 }
 
-/// The writer reports a full disk, keeps its batches, and writes them when there is space. F-L10.
+/// The writer reports a full disk, keeps its batches, and writes them when there is space.
 #[test]
 #[ignore = "needs mounts"]
 fn writer_on_a_full_file_system_resumes_when_space_is_freed() {

@@ -170,7 +170,7 @@ fn log_with_an_exhausted_counter_is_rejected_unchanged() {
 }
 
 /// Memory is limited by fixed buffers and the actual size of the files, whatever lengths they
-/// state. F-L18.
+/// state.
 #[test]
 fn forged_lengths_cause_no_large_allocation() {
     const FIXED: u64 = 2 * 1024 * 1024;

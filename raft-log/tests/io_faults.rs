@@ -14,7 +14,8 @@ use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
 /// A sync fails and the operating system drops the pages, so the next sync would report success
 /// (known as fsyncgate). The log accepts no more writes and names the file. After a restart,
-/// everything that the page cache still shows becomes durable. F-L8.
+/// everything that the page cache still shows becomes durable. PostgreSQL had this fault:
+/// <https://wiki.postgresql.org/wiki/Fsync_Errors>.
 #[test]
 fn a_failed_sync_is_never_tried_again() {
     let disk = SimDisk::new();
@@ -86,7 +87,8 @@ fn unsynced_compaction_removes_no_needed_segment() {
     assert!(cases > 500, "{cases}");
 }
 
-/// Every operation fails once, with `EIO` and with `ENOSPC`. F-L11.
+/// Every operation fails once, with `EIO` and with `ENOSPC`. After a failed write, the state in
+/// memory must not be ahead of the disk.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn error_in_any_operation_loses_no_acknowledged_batch() {
@@ -120,7 +122,7 @@ fn read_error_during_open_fails_instead_of_shortening_the_log() {
 }
 
 /// A full disk is reported early, rejects records only when the segment is full, accepts votes and
-/// compactions, and ends when there is space. F-L10.
+/// compactions, and ends when there is space.
 #[test]
 fn full_disk_rejects_records_but_accepts_votes_and_recovers() {
     let disk = SimDisk::new();

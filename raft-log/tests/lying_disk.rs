@@ -96,7 +96,7 @@ fn misdirection_targets(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
         .collect()
 }
 
-/// Every write of a workload goes to each of the misdirection targets. F-L6.
+/// Every write of a workload goes to each of the misdirection targets.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn misdirected_write_is_detected_or_harmless() {
@@ -133,7 +133,7 @@ fn misdirected_write_is_detected_or_harmless() {
     assert!(found > 1100);
 }
 
-/// Every read of an opening and of a reader comes from each of the misdirection targets. F-L6.
+/// Every read of an opening and of a reader comes from each of the misdirection targets.
 #[test]
 fn a_misdirected_read_returns_no_wrong_record() {
     let disk = SimDisk::new();
@@ -181,7 +181,7 @@ fn a_misdirected_read_returns_no_wrong_record() {
 }
 
 /// One sync does nothing, and the power fails some operations later. The log is complete up to some
-/// batch, or the corruption is reported if a durable record proves it. F-L5.
+/// batch, or the corruption is reported if a durable record proves it.
 #[test]
 fn a_lying_sync_loses_no_batch_in_the_middle() {
     let dry = SimDisk::new();
@@ -249,7 +249,7 @@ fn stalled_sync_does_not_block_readers() {
     assert_eq!(reader.read(1, usize::MAX).unwrap().len(), 4);
 }
 
-/// Watermarks in the superblock or a later segment reveal a disk that did not sync. F-L5.
+/// Watermarks in the superblock or a later segment reveal a disk that did not sync.
 #[test]
 fn watermarks_reveal_a_disk_that_skips_syncs() {
     let disk = SimDisk::new();

@@ -1,4 +1,4 @@
-//! The log on the real file system, before and after it is opened again. F-M10.
+//! The log on the real file system, before and after it is opened again.
 
 use crate::common::assert_matches;
 use raft_log::advanced::peek_identity;
@@ -248,7 +248,7 @@ fn child_process_finds_the_directory_locked() {
     }
 }
 
-/// The lock works between processes, and ends with its holder. F-L14.
+/// The lock works between processes, and ends with its holder.
 #[test]
 fn directory_lock_rejects_a_second_process() {
     let dir = tempfile::tempdir().unwrap();

@@ -105,7 +105,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 /// A snapshot is written, marked and used for a compaction. The older file is removed when the
-/// newer mark is durable. F-L17.
+/// newer mark is durable.
 #[test]
 fn marking_a_snapshot_keeps_the_records_and_removes_older_snapshots() {
     let disk = SimDisk::new();
@@ -150,7 +150,7 @@ fn marking_a_snapshot_keeps_the_records_and_removes_older_snapshots() {
 }
 
 /// A snapshot ahead of the log, or from another history, replaces the whole log. Metadata and new
-/// records in the same batch take effect with it. F-L24.
+/// records in the same batch take effect with it.
 #[test]
 fn a_snapshot_ahead_of_the_log_replaces_it() {
     for (index, term) in [(20, 5), (4, 2), (6, 9)] {
@@ -230,7 +230,7 @@ fn only_an_installed_snapshot_replaces_the_log() {
 }
 
 /// A snapshot replaces the only record by one with the same index and another term, in a new
-/// segment. The checkpoint of this segment still contains the old term. F-L24.
+/// segment. The checkpoint of this segment still contains the old term.
 #[test]
 fn installed_snapshot_replaces_the_term_of_the_last_record() {
     let disk = SimDisk::new();
@@ -303,7 +303,7 @@ fn snapshot_mark_is_validated_against_records_in_the_same_batch() {
 }
 
 /// A snapshot that contradicts the newest mark or the last compaction is rejected, and nothing is
-/// written. F-L25.
+/// written.
 #[test]
 fn snapshot_that_contradicts_the_newest_mark_is_rejected() {
     let (disk, mut log) = log_with(10, 3);
@@ -378,7 +378,7 @@ fn snapshot_that_contradicts_the_newest_mark_is_rejected() {
 }
 
 /// A `FinishedSnapshot` proves that its file is durable and unchanged. It is valid only in the same
-/// opening of the same log. F-L17.
+/// opening of the same log.
 #[test]
 fn only_a_durable_snapshot_of_the_open_log_can_be_marked() {
     let disk = SimDisk::new();
@@ -512,7 +512,7 @@ fn opening_the_log_adopts_or_removes_unmarked_snapshots() {
 }
 
 /// The sync of a mark fails. After a restart, the mark is visible but not durable. The power then
-/// fails during any operation of the opening. The snapshot of the remaining mark is there. F-L23.
+/// fails during any operation of the opening. The snapshot of the remaining mark is there.
 #[test]
 fn unsynced_snapshot_mark_removes_no_needed_snapshot() {
     let (disk, mut log) = log_with(8, 2);

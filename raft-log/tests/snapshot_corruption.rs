@@ -156,7 +156,6 @@ impl TestSnapshot {
     }
 }
 
-/// Known fault F-L27.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn corruption_of_any_snapshot_byte_is_detected() {
@@ -185,7 +184,7 @@ fn corruption_of_any_snapshot_byte_is_detected() {
     assert_eq!(subject.read().unwrap(), payload(0));
 }
 
-/// Too short and too long files. Opening the log finds all of them. F-L27.
+/// Too short and too long files. Opening the log finds all of them.
 #[test]
 fn wrong_snapshot_length_is_detected_at_open() {
     let subject = subject();
@@ -218,7 +217,7 @@ fn wrong_snapshot_length_is_detected_at_open() {
     );
 }
 
-/// Pages of zeros, exchanged blocks, blocks of another snapshot, and another whole snapshot. F-L27.
+/// Pages of zeros, exchanged blocks, blocks of another snapshot, and another whole snapshot.
 #[test]
 fn zeroed_swapped_and_foreign_snapshot_blocks_are_detected() {
     let subject = subject();
@@ -347,7 +346,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(200) })]
 
     /// The chunks in which a payload is written, read or sent do not matter. Chunks can be lost and
-    /// sent again, also by another node. F-L26.
+    /// sent again, also by another node.
     #[test]
     fn snapshot_round_trips_with_any_chunk_sizes(
         (payload_bytes, seed) in (0..20_000usize, any::<u64>()),

@@ -9,7 +9,7 @@ use raft_log::{Batch, Corruption, OpenError};
 use raft_log_sim::{Fault, Keep, SimDisk};
 
 /// The write of the last record of a segment was lost, and an old record of the same length is in
-/// its place. Only the chain value in the next checkpoint reveals it. F-L7.
+/// its place. Only the chain value in the next checkpoint reveals it.
 #[test]
 fn stale_last_record_of_a_segment_is_detected() {
     let disk = SimDisk::new();
@@ -44,7 +44,7 @@ fn stale_last_record_of_a_segment_is_detected() {
 
 /// A superblock from before the last opening, in the same segments. Its watermark is old, so
 /// corruption at the end would look like an incomplete write. The boot record in the log reveals
-/// it. But if one copy is corrupt, the other one may be older. F-L20.
+/// it. But if one copy is corrupt, the other one may be older.
 #[test]
 fn superblock_of_an_earlier_boot_is_detected() {
     let disk = SimDisk::new();
@@ -74,7 +74,7 @@ fn superblock_of_an_earlier_boot_is_detected() {
 }
 
 /// A superblock of the same boot, from before the last rotation. Without a check of the following
-/// segment, all its records would be lost. F-L20.
+/// segment, all its records would be lost.
 #[test]
 fn superblock_from_before_the_last_rotation_is_detected() {
     let disk = SimDisk::new();
@@ -93,7 +93,7 @@ fn superblock_from_before_the_last_rotation_is_detected() {
 }
 
 /// The chain covers only the headers of records. So a checkpoint could have the right header and
-/// the wrong content, and each field is compared. F-L13.
+/// the wrong content, and each field is compared.
 #[test]
 fn checkpoint_that_contradicts_the_previous_segment_is_detected() {
     let disk = SimDisk::new();
@@ -174,7 +174,7 @@ fn compaction_with_an_impossible_term_is_detected() {
 }
 
 /// A write was lost, so an old record is still at the start of this boot. The record itself is
-/// valid there. But the next one does not continue it. F-L7.
+/// valid there. But the next one does not continue it.
 #[test]
 fn stale_record_left_by_a_lost_write_is_detected() {
     let disk = SimDisk::new();

@@ -352,14 +352,14 @@ fn sweep(call: &str, fault: &str) {
     println!("{call}, {fault}: {calls} runs in {:.1?}", begun.elapsed());
 }
 
-/// Like Linux, `strace` lets the next call succeed. F-L8.
+/// Like Linux, `strace` lets the next call succeed.
 #[test]
 #[ignore = "needs strace"]
 fn failed_fdatasync_loses_nothing_acknowledged() {
     sweep("fdatasync", "error=EIO");
 }
 
-/// Known fault F-L8.
+/// A failed sync must not be retried, because the retry could succeed without the data.
 #[test]
 #[ignore = "needs strace"]
 fn failed_fsync_loses_nothing_acknowledged() {
@@ -372,7 +372,7 @@ fn failed_write_loses_nothing_acknowledged() {
     sweep("pwrite64", "error=EIO");
 }
 
-/// Known fault F-L10.
+/// A full disk must not leave garbage in the log.
 #[test]
 #[ignore = "needs strace"]
 fn enospc_at_any_write_loses_nothing_acknowledged() {
@@ -392,7 +392,7 @@ fn kill_at_any_write_loses_nothing_acknowledged() {
 }
 
 /// Nothing is acknowledged before its file and name are synced. No record is written to a segment
-/// before the segment is durable, with its name and size. F-L9, F-L19.
+/// before the segment is durable, with its name and size.
 #[test]
 #[ignore = "needs strace"]
 fn nothing_is_acknowledged_before_it_is_synced() {

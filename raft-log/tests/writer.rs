@@ -31,7 +31,7 @@ fn spawn(dir: &Path, limits: WriterOptions) -> (Writer, Receiver<Completion>) {
 }
 
 /// Each job is reported once, in order, and only after the sync that covers it. Many jobs share a
-/// sync. F-L21.
+/// sync.
 #[test]
 fn group_commit_reports_every_job_once() {
     let dir = tempfile::tempdir().unwrap();

@@ -40,7 +40,7 @@ fn run(disk: &SimDisk) -> u64 {
     durable_jobs(completions).pop().unwrap_or(0)
 }
 
-/// A sync covers only what was written before it began. F-L21.
+/// A sync covers only what was written before it began.
 #[test]
 fn jobs_reported_as_durable_survive_power_loss() {
     let mut cases = 0;

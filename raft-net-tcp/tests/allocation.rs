@@ -30,7 +30,7 @@ fn open_acceptor() -> Connection {
 }
 
 /// A length field of 0xFFFFFFFF makes the receiver allocate less than 64 KiB, before and after the
-/// handshake. F-N4.
+/// handshake.
 #[test]
 fn claimed_length_of_4_gib_is_rejected_without_allocation() {
     let before = [&PREAMBLE[..], &frame_header(0xF0, u32::MAX)].concat();

@@ -91,7 +91,7 @@ proptest! {
     }
 
     /// One flipped bit never yields a wrong frame. Either a checksum fails, or the receiver waits
-    /// for more bytes and reports a truncated frame at the end of the stream. F-N11.
+    /// for more bytes and reports a truncated frame at the end of the stream.
     #[test]
     fn a_flipped_bit_never_yields_a_wrong_frame(
         frames in frames(),

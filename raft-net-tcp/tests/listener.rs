@@ -1,5 +1,4 @@
 //! Which connections the listener accepts, and that the rejected ones do not block the others.
-//! F-N5.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

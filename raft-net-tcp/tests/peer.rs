@@ -1,4 +1,5 @@
-//! Peers that start late, restart, move to another address, or hang. F-N7, F-N8, F-N12, F-P19.
+//! Peers that start late, restart, move to another address, or hang. One peer must not block the
+//! others, and a failed connection attempt must not be the last one.
 
 use std::io;
 use std::net::SocketAddr;

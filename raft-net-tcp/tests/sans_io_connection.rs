@@ -190,7 +190,7 @@ fn version_mismatch_is_reported_to_both_sides() {
     );
 }
 
-/// Another node responds at a reused address. Whichever side notices tells the other. F-N3.
+/// Another node responds at a reused address. Whichever side notices tells the other.
 #[test]
 fn the_wrong_node_is_refused_by_either_side() {
     let wrong = Refusal::WrongNode {
@@ -293,7 +293,7 @@ fn unfinished_handshake_times_out() {
     );
 }
 
-/// If the other side disappears, the silence timeout closes the connection. F-N6.
+/// If the other side disappears, the silence timeout closes the connection.
 #[test]
 fn pings_keep_an_idle_connection_open_and_silence_closes_it() {
     let (mut dialer, mut acceptor) = open_pair();
@@ -459,7 +459,7 @@ fn close_reason_arrives_after_the_queued_frames() {
     assert_eq!(acceptor.deadline(), None);
 }
 
-/// Each side knows the other's frame limit and never sends a larger frame. F-N10.
+/// Each side knows the other's frame limit and never sends a larger frame.
 #[test]
 fn sender_obeys_the_lower_frame_limit_of_both_sides() {
     let mut small = config();

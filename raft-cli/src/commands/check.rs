@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(divergence_check_failure(&compared).unwrap().exit as u8, 6);
     }
 
-    /// Covers the known fault F-O12: replica divergence must be reported with each member's hash.
+    /// Replica divergence must be reported with each member's hash.
     #[test]
     fn divergence_exits_with_10_and_names_each_hash() {
         let compared = |hashes: [(u64, u64); 3]| {

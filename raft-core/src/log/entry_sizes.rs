@@ -95,7 +95,7 @@ mod tests {
 
     proptest! {
         /// Compares the result with the exact sizes. The retained entries fit the limit, and leave
-        /// less than one step and one job of it unused. F-O9.
+        /// less than one step and one job of it unused.
         #[test]
         fn sampled_sizes_stay_close_to_exact_sizes(
             jobs in prop::collection::vec(prop::collection::vec(1usize..50, 1..5), 1..30),

@@ -173,7 +173,7 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the results with the definition of a majority. F-P6.
+        /// Compares the results with the definition of a majority.
         #[test]
         fn quorum_results_match_the_definition_of_a_majority(
             values in prop::collection::vec(0u64..6, 7),

@@ -273,7 +273,7 @@ mod tests {
 
     const STATE: (Term, Option<MemberId>) = (Term(1), None);
 
-    /// The completion of an old write does not count for an index that was written again. F-P18.
+    /// The completion of an old write does not count for an index that was written again.
     #[test]
     fn rewritten_index_is_durable_only_after_the_newer_job() {
         let mut pending_writes = PendingWrites::new(Index(11), STATE);
@@ -310,7 +310,7 @@ mod tests {
         assert!(!pending_writes.complete(JobId(3), 0), "never handed out");
     }
 
-    /// An index is not durable while any write that truncates it is pending. F-P10.
+    /// An index is not durable while any write that truncates it is pending.
     #[test]
     fn pending_truncation_lowers_the_durable_index() {
         let mut pending_writes = PendingWrites::new(Index(11), STATE);

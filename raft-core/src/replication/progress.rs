@@ -444,7 +444,7 @@ mod tests {
         progress
     }
 
-    /// Late responses never decrease the match index or the next index. F-P9.
+    /// Late responses never decrease the match index or the next index.
     #[test]
     fn late_responses_never_lower_match_or_next_index() {
         let mut progress = replicating_progress();
@@ -468,7 +468,6 @@ mod tests {
     }
 
     /// Probes back off while the peer's disk hangs, and the peer responds only to heartbeats.
-    /// F-P24.
     #[test]
     fn probes_back_off_while_the_peer_does_not_respond() {
         let config = Config::new(0);

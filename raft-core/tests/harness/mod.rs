@@ -312,8 +312,7 @@ impl Cluster {
         self.drain_effects(id);
     }
 
-    /// Crashes a node. The first `kept` pending writes reach the disk, each of them completely
-    /// (F-L21).
+    /// Crashes a node. The first `kept` pending writes reach the disk, each of them completely.
     pub fn crash(&mut self, id: u64, kept: usize) {
         let node = self.node(id);
         node.raft = None;

@@ -97,8 +97,8 @@ fn follower_rewrites_only_conflicting_entries() {
     }
 }
 
-/// F-P7: applies every small `AppendEntries` to every small log. Committed entries are never
-/// truncated, matching ones are not written again, and the result satisfies Log Matching.
+/// Applies every small `AppendEntries` to every small log. Committed entries are never truncated,
+/// matching ones are not written again, and the result satisfies Log Matching.
 #[test]
 fn every_append_preserves_committed_entries_and_log_matching() {
     for log in all_logs(3, 3) {

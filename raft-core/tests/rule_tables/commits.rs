@@ -22,9 +22,8 @@ fn acknowledge(cluster: &mut Cluster, from: u64, id: RequestId, index: u64) {
     deliver_from(cluster, from, 1, term, response);
 }
 
-/// F-P4: one, three and five voters, with every set of disks that have an entry, including the
-/// leader's. It is committed if that is a majority, and applied if the leader's own disk has it
-/// too.
+/// One, three and five voters, with every set of disks that have an entry, including the leader's.
+/// It is committed if that is a majority, and applied if the leader's own disk has it too.
 #[test]
 fn entry_commits_exactly_when_a_majority_has_stored_it() {
     for voters in [1_u32, 3, 5] {
@@ -69,8 +68,8 @@ fn entry_commits_exactly_when_a_majority_has_stored_it() {
     }
 }
 
-/// F-P1: a leader of term 3 has the log [1,2] and its no-op. If a majority has entry 1 or 2,
-/// nothing is committed. If a majority has entry 3, all three are.
+/// A leader of term 3 has the log [1,2] and its no-op. If a majority has entry 1 or 2, nothing is
+/// committed. If a majority has entry 3, all three are.
 #[test]
 fn leader_commits_only_by_entries_of_its_own_term() {
     for (match_index, commit) in [(1, 0), (2, 0), (3, 3)] {

@@ -95,7 +95,7 @@ fn empty_log_fetch_is_retried_after_a_delay() {
     }
 }
 
-/// F-S1: disk content that no node could have written is rejected, with a reason.
+/// Disk content that no node could have written is rejected, with a reason.
 #[test]
 fn recovery_rejects_impossible_disk_contents() {
     type Spoil = fn(&mut DiskSummary);
@@ -261,8 +261,8 @@ fn node_does_not_start_without_a_cluster_id() {
     assert_eq!(joined.err(), Some(StartError::NoCluster));
 }
 
-/// F-P21: invalid settings are rejected at the start: an election timeout below three heartbeat
-/// intervals, and limits of 0.
+/// Invalid settings are rejected at the start: an election timeout below three heartbeat intervals,
+/// and limits of 0.
 #[test]
 fn invalid_config_is_rejected_at_startup() {
     type Spoil = fn(&mut Config);

@@ -76,8 +76,8 @@ fn as_up_to_date(candidate: LogId, voter: LogId) -> bool {
     }
 }
 
-/// F-P5: candidates with all logs of up to three entries in three terms ask voters with all such
-/// logs for a vote and a pre-vote. The voter takes the candidate's term in any case.
+/// Candidates with all logs of up to three entries in three terms ask voters with all such logs for
+/// a vote and a pre-vote. The voter takes the candidate's term in any case.
 #[test]
 fn vote_is_granted_only_to_an_up_to_date_log() {
     let term = 9;

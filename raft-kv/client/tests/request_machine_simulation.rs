@@ -470,7 +470,8 @@ fn query() -> Query {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Known fault F-C2.
+    /// A timeout must not be reported as a definite failure, because the write may still be
+    /// applied.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
     fn every_request_ends_once_in_time_and_with_the_right_outcome(seed in any::<u64>()) {
@@ -480,7 +481,6 @@ proptest! {
     }
 }
 
-/// Known fault F-C14.
 #[test]
 fn without_faults_most_requests_get_a_reply() {
     let mut world = World::new(1);

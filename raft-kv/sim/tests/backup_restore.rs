@@ -177,7 +177,7 @@ impl SingleNode {
     }
 }
 
-/// Known faults F-L20, F-O3.
+/// A crash during a restore must not leave a data directory that lacks some of its files.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn a_restored_node_bootstraps_after_a_power_loss_at_any_operation() {

@@ -251,7 +251,7 @@ fn cluster_with_node_3_down(known_ticks: u32) -> World {
     world
 }
 
-/// Known fault F-M8.
+/// A node id that is reused with an empty disk must not count as the old member.
 #[test]
 fn wiped_node_and_lagging_node_cannot_elect_a_leader() {
     for known_ticks in 0..4 {

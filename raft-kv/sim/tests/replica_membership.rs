@@ -252,7 +252,7 @@ fn assert_removed_and_silent(world: &mut World, node: u64) {
     assert_eq!(now, term, "nobody was disturbed");
 }
 
-/// Known fault F-M7.
+/// A removed node must not keep disturbing the cluster.
 #[test]
 fn a_removed_node_stops_sending() {
     let (mut world, leader) = cluster_with_leader(3);
@@ -296,7 +296,7 @@ fn a_removed_leader_stops_sending() {
     assert_removed_and_silent(&mut world, leader);
 }
 
-/// The other nodes must still receive the leader's last entries and its last message. F-M7.
+/// The other nodes must still receive the leader's last entries and its last message.
 #[test]
 fn a_removed_leader_transfers_leadership_while_clients_write() {
     let (mut world, leader) = cluster_with_leader(3);
@@ -350,7 +350,7 @@ fn members_connect_to_a_removed_node_only_at_its_old_address() {
     }
 }
 
-/// The node was down when it was removed, and all others have restarted since. F-M7.
+/// The node was down when it was removed, and all others have restarted since.
 #[test]
 fn a_removed_node_that_was_down_stops_sending() {
     let (mut world, leader) = cluster_with_leader(3);

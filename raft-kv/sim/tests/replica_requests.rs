@@ -137,7 +137,7 @@ fn state_machine_clock_barely_advances_while_the_leader_takes_no_requests() {
     }
 }
 
-/// Known fault F-C7.
+/// A node that lags must not return older data than the client has already seen.
 #[test]
 fn read_times_out_if_its_minimum_index_is_never_applied() {
     let (mut world, leader) = cluster_with_leader(3);
@@ -316,7 +316,7 @@ fn a_leader_stays_when_one_follower_loses_its_connection() {
     assert_eq!(world.replica(leader).view().term, term);
 }
 
-/// Known faults F-C13, F-P19.
+/// No caller may be left without a response.
 #[test]
 fn stopping_a_node_fails_all_open_requests() {
     let (mut world, leader) = cluster_with_leader(3);

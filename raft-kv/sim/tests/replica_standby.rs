@@ -187,7 +187,7 @@ fn an_ordinary_learner_replaces_no_voter() {
     assert_voters_become(&mut world, 2 * REPLACE_AFTER_TICKS, &[1, 2, 3]);
 }
 
-/// Known fault F-O18.
+/// A voter must not be replaced if only the leader cannot reach it.
 #[test]
 fn voter_that_a_follower_still_reaches_is_not_replaced() {
     let mut world = cluster(3, 1);
@@ -298,7 +298,7 @@ fn lagging_standby_is_not_chosen_to_replace_a_voter() {
     assert_voters_become(&mut world, REPLACE_AFTER_TICKS + SETTLE_TICKS, &[1, 2, 5]);
 }
 
-/// Known fault F-O19.
+/// Automatic replacements must not follow each other during a network fault.
 #[test]
 fn replacement_cooldown_survives_elections_and_restarts() {
     let mut world = cluster(3, 2);

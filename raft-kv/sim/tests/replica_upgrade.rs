@@ -62,7 +62,8 @@ fn new_cluster_gets_the_newest_version_that_all_initial_members_support() {
     assert_eq!(versions(&cluster_supporting([3, 2, 3])), [2, 2, 2]);
 }
 
-/// Known fault F-O1.
+/// In a rolling upgrade, an entry of the new release must not be written while an old node would
+/// skip it or stop at it.
 #[test]
 fn node_with_an_old_release_blocks_the_version_upgrade_and_is_reported() {
     let mut world = cluster_supporting([2, 2, 1]);
@@ -83,7 +84,7 @@ fn node_with_an_old_release_blocks_the_version_upgrade_and_is_reported() {
     world.assert_invariants();
 }
 
-/// A silent node may come back with another release. F-O1.
+/// A silent node may come back with another release.
 #[test]
 fn unresponsive_node_blocks_the_cluster_version_upgrade() {
     let mut world = cluster_supporting([1, 2, 2]);
@@ -101,7 +102,7 @@ fn unresponsive_node_blocks_the_cluster_version_upgrade() {
 }
 
 /// The node supported the new version before, but is downgraded after the cluster version was
-/// upgraded. F-O1.
+/// upgraded.
 #[test]
 fn a_downgraded_node_stops_before_the_new_version_until_it_is_upgraded() {
     let mut world = cluster_supporting([2, 2, 2]);
@@ -122,7 +123,6 @@ fn a_downgraded_node_stops_before_the_new_version_until_it_is_upgraded() {
     world.assert_invariants();
 }
 
-/// Known fault F-O1.
 #[test]
 fn a_node_that_does_not_support_the_version_is_not_added() {
     let mut world = cluster_supporting([2, 2, 2]);

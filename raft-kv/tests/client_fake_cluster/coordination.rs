@@ -197,7 +197,6 @@ async fn a_lease_expires_if_no_client_renews_it() {
     wait_until(&cluster, |store| store.key_count() == 0).await;
 }
 
-/// Known fault F-C11.
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
 async fn a_client_considers_its_lease_lost_before_an_unreachable_cluster_expires_it() {
@@ -363,7 +362,6 @@ async fn a_cancelled_acquisition_leaves_no_key_in_the_queue() {
     assert!(!held.is_lost());
 }
 
-/// Known fault F-C11.
 #[tokio::test]
 async fn a_client_leaves_the_queue_when_its_lease_is_revoked() {
     let cluster = FakeCluster::start(1).await;
@@ -584,7 +582,6 @@ async fn a_holder_whose_key_is_replaced_in_one_transaction_has_lost_the_lock() {
     assert!(second.token() > held.token() && !second.is_lost());
 }
 
-/// Known fault F-C11.
 #[tokio::test]
 async fn a_holder_whose_key_is_deleted_or_loses_its_lease_has_lost_the_lock() {
     let cluster = FakeCluster::start(1).await;

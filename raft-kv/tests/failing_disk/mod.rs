@@ -84,7 +84,6 @@ async fn an_idle_leader_tests_the_remaining_voters_before_a_removal() {
     cluster.write(1, 1).await;
 }
 
-/// Known fault F-P16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_a_write_to_its_log_hangs() {
@@ -179,7 +178,6 @@ async fn with_follower_far_behind() -> (Cluster, u8) {
     (cluster, follower)
 }
 
-/// Known fault F-O17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_read_that_hangs_on_all_voters_causes_no_election() {
@@ -204,7 +202,7 @@ async fn a_read_that_hangs_on_all_voters_causes_no_election() {
     }
 }
 
-/// F-O17. Followers read nothing for a get, so the first leader cannot know better.
+/// Followers read nothing for a get, so the first leader cannot know better.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_get_that_hangs_on_two_leaders_in_a_row_does_not_depose_the_second() {
@@ -254,7 +252,7 @@ async fn a_checkpoint_that_hangs_is_reported_and_deposes_only_a_leader_with_a_ba
     assert_leader_replaced(&cluster, leader, "thread snapshot-take").await;
 }
 
-/// Known fault F-L8.
+/// A failed sync must not be retried, because the retry could succeed without the data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_node_stops_if_the_sync_of_any_file_fails() {

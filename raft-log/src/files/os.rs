@@ -246,7 +246,7 @@ mod tests {
         assert!(OsFiles.lock(dir.path()).unwrap().is_some());
     }
 
-    /// A process on another machine is visible only through its lock on the file. F-L14.
+    /// A process on another machine is visible only through its lock on the file.
     #[test]
     fn lock_file_held_by_another_machine_excludes_writers_and_readers() {
         let dir = tempfile::tempdir().unwrap();

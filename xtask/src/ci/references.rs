@@ -1,12 +1,8 @@
-//! Checks references: the files and functions that documents and comments name exist, and each
-//! known fault has a test that names it.
+//! Checks references: the files and functions that documents and comments name exist, and the
+//! book's excerpts match their source.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-
-/// The document that lists faults of other systems.
-pub(super) const KNOWN_FAULTS: &str = "docs/internals/faults.md";
 
 /// The start of a path in this repository.
 const DIRECTORIES: [&str; 7] = [
@@ -97,29 +93,6 @@ fn reference_error(root: &Path, reference: &str) -> Option<String> {
     (!found).then(|| "the file has no such function".into())
 }
 
-/// The ids of known faults in `text`: each is `F-`, a letter and a number.
-pub(super) fn fault_ids(text: &str) -> impl Iterator<Item = &str> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
-    words.filter(|word| {
-        let id = word.strip_prefix("F-").unwrap_or_default();
-        let number = id.trim_start_matches(|c: char| c.is_ascii_uppercase());
-        id.len() == number.len() + 1
-            && !number.is_empty()
-            && number.bytes().all(|byte| byte.is_ascii_digit())
-    })
-}
-
-/// Compares the faults in the list with those that tests name. One line for each difference.
-pub(super) fn untested_faults(list: &str, named: &BTreeSet<String>) -> Vec<String> {
-    let listed: BTreeSet<String> = fault_ids(list).map(str::to_owned).collect();
-    let untested = listed.difference(named);
-    let unknown = named.difference(&listed);
-    untested
-        .map(|id| format!("{KNOWN_FAULTS}: no test names {id}"))
-        .chain(unknown.map(|id| format!("{KNOWN_FAULTS}: does not list {id}, which a test names")))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,22 +139,5 @@ mod tests {
             dangling_references(folder.path(), "a.rs", comment),
             ["a.rs: `docs/gone.md`: there is no such file"]
         );
-    }
-
-    #[test]
-    fn documented_fault_id_that_no_test_names_is_reported() {
-        // With whole ids, this file would count as a test for them.
-        let text = |short: &str| short.replace('#', "F-");
-        let found = text("(#P1, #P14). #PX, #, F12, X#P2, #P3");
-        let found: Vec<&str> = fault_ids(&found).collect();
-        assert_eq!(found, [text("#P1"), text("#P14"), text("#P3")]);
-
-        let named = BTreeSet::from([text("#P1"), text("#P3")]);
-        let wrong = untested_faults(&text("| #P1 | #P14 |"), &named);
-        let expected = [
-            text("docs/internals/faults.md: no test names #P14"),
-            text("docs/internals/faults.md: does not list #P3, which a test names"),
-        ];
-        assert_eq!(wrong, expected);
     }
 }

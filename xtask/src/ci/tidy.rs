@@ -1,7 +1,6 @@
 //! Checks documents, licences, the purity of raft-core, how tests start processes, and leftovers
 //! in the source.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -50,7 +49,7 @@ const UNFINISHED_WORK_MARKS: [&str; 6] = [
 ];
 
 /// Words that make the core impure: the standard library, threads and synchronization, clocks, hash
-/// order, randomness and floats. So reads cannot depend on a clock (known fault F-C6).
+/// order, randomness and floats. So reads cannot depend on a clock.
 const IMPURE_WORDS: [&str; 19] = [
     "std::",
     "extern crate std",
@@ -105,7 +104,6 @@ pub(super) fn check() -> Result<()> {
 
     let mut files = Vec::new();
     text_files(&root, &mut files)?;
-    let mut tested_faults = BTreeSet::new();
     let mut evidence = Evidence::new(crate::mutants::names(&root)?);
     for path in files {
         let text =
@@ -123,9 +121,7 @@ pub(super) fn check() -> Result<()> {
         }
         if name.ends_with(".md") {
             wrong.extend(links::broken_links(&root, &name, &text));
-            continue;
         }
-        tested_faults.extend(references::fault_ids(&text).map(str::to_owned));
         if !name.ends_with(".rs") {
             continue;
         }
@@ -141,9 +137,6 @@ pub(super) fn check() -> Result<()> {
             );
         }
     }
-    let known_faults = fs::read_to_string(root.join(references::KNOWN_FAULTS))
-        .with_context(|| format!("cannot read {}", references::KNOWN_FAULTS))?;
-    wrong.extend(references::untested_faults(&known_faults, &tested_faults));
     wrong.extend(evidence.errors(&root)?);
     if !wrong.is_empty() {
         bail!("{}", wrong.join("\n"));

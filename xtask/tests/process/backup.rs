@@ -78,7 +78,7 @@ fn restore_all(cluster: &TestCluster, file: &Path) {
     }
 }
 
-/// Known faults F-N3, F-O3.
+/// After a restore, revisions must not decrease, and the cluster must have a new id.
 #[test]
 fn a_backup_has_all_acknowledged_writes() {
     let mut cluster = started(3);
@@ -256,7 +256,7 @@ fn node_of_the_old_cluster_is_rejected(cluster: &mut TestCluster, aside: &Path) 
     cluster.wait_ready(WAIT_TIMEOUT).unwrap();
 }
 
-/// Known fault F-O3.
+/// Two nodes must not bootstrap with different states.
 #[test]
 fn node_restored_from_a_different_backup_than_its_peers_is_reported() {
     let mut cluster = started(3);

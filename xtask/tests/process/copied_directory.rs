@@ -110,7 +110,7 @@ fn assert_survives_faults(cluster: &mut TestCluster) {
     cluster.ensure_no_unexpected_exit().unwrap();
 }
 
-/// Known fault F-M10.
+/// Two processes must not act under one identity.
 #[test]
 fn copies_with_an_unchanged_configuration_do_not_disturb_the_originals() {
     let mut cluster = started(3);

@@ -14,7 +14,7 @@ fn wait_caught_up(cluster: &TestCluster, id: u8) {
     });
 }
 
-/// Known fault F-C1.
+/// A write that a client retries at the next leader must not be applied twice.
 #[test]
 fn writes_survive_killed_leaders() {
     let mut cluster = started(3);
@@ -33,7 +33,6 @@ fn writes_survive_killed_leaders() {
     assert!(writers.check(&cluster.client()).unwrap().acknowledged >= 40);
 }
 
-/// Known fault F-O11.
 #[test]
 fn writes_survive_a_kill_of_all_nodes() {
     let mut cluster = started(3);

@@ -84,7 +84,6 @@ fn is_full(row: &Value) -> bool {
     error.contains("the disk is full")
 }
 
-/// Known fault F-O6.
 #[test]
 #[ignore = "needs mounts"]
 fn full_disks_lose_no_write_and_writes_resume_when_space_is_freed() {

@@ -136,7 +136,6 @@ fn invalid_input_closes_the_connection_and_takes_little_memory() {
     }
 }
 
-/// Known fault F-N5.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn idle_connections_do_not_block_the_cluster() {

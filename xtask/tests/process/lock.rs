@@ -113,7 +113,6 @@ fn assert_fenced(cluster: &TestCluster, former: &Holder) {
     assert_eq!(late.status, Some(4), "{late:?}");
 }
 
-/// Known fault F-C11.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn command_of_a_paused_holder_ends_before_the_next_holder_starts() {
@@ -139,7 +138,7 @@ fn command_of_a_paused_holder_ends_before_the_next_holder_starts() {
     assert_eq!(cluster.get("fenced"), "first");
 }
 
-/// Only the holder continues at first. It wakes its watchdog. F-C11.
+/// Only the holder continues at first. It wakes its watchdog.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_holder_wakes_its_stopped_watchdog() {
@@ -158,7 +157,6 @@ fn a_holder_wakes_its_stopped_watchdog() {
     assert_eq!(next.wait().0, Some(0));
 }
 
-/// Known fault F-C11.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn if_the_watchdog_is_killed_the_holder_ends_the_command() {

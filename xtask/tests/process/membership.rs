@@ -95,7 +95,7 @@ fn a_cluster_grows_and_shrinks_without_losing_writes() {
 }
 
 /// A node has lost its disk. It reports that with the next command to type, and so does the status.
-/// The command adds it again, and then it counts. F-O2.
+/// The command adds it again, and then it counts.
 #[test]
 fn one_command_adds_a_wiped_node_again() {
     let mut cluster = started(3);
@@ -192,7 +192,7 @@ fn a_voter_can_be_added_before_its_node_runs() {
 }
 
 /// A leader that is told to stop transfers leadership first. So no request has to wait for an
-/// election timeout, and none fails. F-O13.
+/// election timeout, and none fails.
 #[test]
 fn a_rolling_restart_fails_no_request() {
     // This is longer than the time limit of the clients. If one had to wait for an election, its

@@ -34,7 +34,6 @@ fn start(command: &mut Command) -> Process {
     Process::start(command).unwrap()
 }
 
-/// Known fault F-C15.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn clients_follow_members_that_all_move() {

@@ -43,7 +43,8 @@ fn script(page: &Path) -> String {
     blocks(&fs::read_to_string(page).unwrap()).concat()
 }
 
-/// Known fault F-O2.
+/// Among other procedures, the guide replaces a dead node. The replacement must not count as the
+/// old member.
 #[test]
 #[ignore = "needs curl"]
 fn the_commands_in_the_operations_guide_work() {

@@ -36,7 +36,9 @@ fn read_in_background(client: &Client, key: &'static str) -> thread::JoinHandle<
     thread::spawn(move || client.run(&["get", key]).unwrap())
 }
 
-/// Known faults F-C3, F-C5, F-O5.
+/// A deposed leader must not act as if it still led, nor confirm a new read with responses to old
+/// heartbeats. Jepsen found such stale reads in etcd and Consul:
+/// <https://aphyr.com/posts/316-jepsen-etcd-and-consul>.
 #[test]
 fn leader_without_a_majority_serves_no_request() {
     let mut cluster = started(3);

@@ -93,7 +93,7 @@ impl PeakUsage {
     }
 }
 
-/// Few large entries, 50 times as many as between two snapshots. F-O9.
+/// Few large entries, 50 times as many as between two snapshots.
 #[test]
 fn the_log_stays_within_its_limits() {
     let mut cluster = start_three_nodes();
@@ -115,8 +115,8 @@ fn the_log_stays_within_its_limits() {
     cluster.wait_for_no_unfinished_files();
 }
 
-/// The leader does not keep more for a stopped follower than for others. When it continues,
-/// it gets a snapshot. F-O8.
+/// The leader does not keep more for a stopped follower than for others. When it continues, it gets
+/// a snapshot.
 #[test]
 fn a_stopped_follower_costs_the_leader_no_memory() {
     let mut cluster = start_three_nodes();
@@ -165,7 +165,7 @@ fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
     cluster.wait_for_row(id, "it to have caught up", |row| row["lag"] == 0);
 }
 
-/// The leader's disk is slow. It transfers leadership, and its successor names it. F-O7.
+/// The leader's disk is slow. It transfers leadership, and its successor names it.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn leader_with_a_slow_disk_is_replaced_and_reported() {
@@ -193,9 +193,9 @@ fn leader_with_a_slow_disk_is_replaced_and_reported() {
     cluster.wait_for_log(slow, &named);
 }
 
-/// One of three disks is slow. The other two nodes acknowledge writes while it falls behind.
-/// There is no election, memory stays limited, and the slow node catches up in the end. Its metrics
-/// show the slow disk. F-O7.
+/// One of three disks is slow. The other two nodes acknowledge writes while it falls behind. There
+/// is no election, memory stays limited, and the slow node catches up in the end. Its metrics show
+/// the slow disk.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_slow_disk_of_a_follower_slows_no_other_node() {

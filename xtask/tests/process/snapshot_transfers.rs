@@ -79,7 +79,7 @@ fn wait_for_received_bytes(cluster: &TestCluster, to: u8, more_bytes: u64) {
 }
 
 /// The connection breaks at random points, and the transfer continues there. Then the leader is
-/// killed, and the next one continues or restarts it. The transfer completes. F-S7.
+/// killed, and the next one continues or restarts it. The transfer completes.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn interrupted_snapshot_transfer_resumes() {
@@ -117,8 +117,8 @@ fn interrupted_snapshot_transfer_resumes() {
     cluster.wait_for_no_unfinished_files();
 }
 
-/// Over a slow connection, a snapshot takes many election timeouts. Heartbeats still arrive,
-/// so there is no election, and clients can write. F-N9.
+/// Over a slow connection, a snapshot takes many election timeouts. Heartbeats still arrive, so
+/// there is no election, and clients can write.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_slow_transfer_delays_no_heartbeat() {

@@ -10,7 +10,7 @@ const EVENTS: u64 = 100;
 /// The number of writes between two kills.
 const BETWEEN_KILLS: u64 = 50;
 
-/// Every event is printed once and in order, whichever nodes fail. F-C9.
+/// Every event is printed once and in order, whichever nodes fail.
 #[test]
 fn a_watch_misses_no_event_while_leaders_are_killed() {
     let mut cluster = started(3);

@@ -178,7 +178,6 @@ impl FakeCluster {
     }
 }
 
-/// Known fault F-C15.
 #[test]
 fn an_idle_client_follows_members_that_move_repeatedly() {
     for first in 0..3 {
@@ -192,7 +191,6 @@ fn an_idle_client_follows_members_that_move_repeatedly() {
     }
 }
 
-/// Known fault F-C15.
 #[test]
 fn a_watch_continues_at_members_that_the_client_discovered() {
     let mut nodes = FakeCluster::new();
@@ -210,7 +208,6 @@ fn a_watch_continues_at_members_that_the_client_discovered() {
     assert!(!script.messages.is_empty(), "it went silent");
 }
 
-/// Known fault F-C15.
 #[test]
 fn a_busy_client_follows_members_and_forgets_old_addresses() {
     let mut nodes = FakeCluster::new();

@@ -362,7 +362,6 @@ fn copied_node(node: u64, addresses: [&str; 2]) -> Cause {
     Cause::CopiedNode { node, addresses }
 }
 
-/// Known fault F-C17.
 #[test]
 fn no_request_reaches_either_of_two_clusters_at_any_distance() {
     for (own_ms, other_ms) in [(1, 1), (1, 100), (100, 1), (100, 100), (200, 300)] {

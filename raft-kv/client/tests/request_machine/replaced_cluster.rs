@@ -36,7 +36,7 @@ fn with_pending_write_and_watch() -> (Script, RequestKey, WatchKey) {
     (script, write, watch)
 }
 
-/// Known fault F-C16.
+/// After a restore, clients must not wait forever for the old cluster.
 #[test]
 fn pending_requests_and_watches_fail_when_the_cluster_is_replaced() {
     let (mut script, write, watch) = with_pending_write_and_watch();

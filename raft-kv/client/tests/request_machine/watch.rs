@@ -86,7 +86,7 @@ impl Script {
     }
 }
 
-/// Known fault F-C9.
+/// A watch must not repeat events or go back when it moves to another node.
 #[test]
 fn a_watch_continues_on_another_node_without_a_gap() {
     let mut script = Script::new(&["a:1", "b:1"]);
@@ -758,7 +758,6 @@ fn run_with_random_faults(seed: u64) {
     assert_eq!(open, None, "seed {seed}: the last revision is whole");
 }
 
-/// Known faults F-C8, F-C9.
 #[test]
 fn watch_receives_every_event_once_despite_random_faults() {
     for seed in xtask_testing::seeds(0..150) {

@@ -381,7 +381,7 @@ mod tests {
         compare_hashes(&Overview { members }, min_index)
     }
 
-    /// Known fault F-O12.
+    /// Replicas must not diverge unnoticed.
     #[test]
     fn state_hashes_are_compared_at_the_last_common_entry() {
         let one = status_with_hashes(1, &[(256, 7), (512, 8), (600, 9)]);

@@ -345,7 +345,7 @@ mod tests {
         );
     }
 
-    /// Covers F-L8: a sync is never trusted after an earlier one has failed.
+    /// A sync is never trusted after an earlier one has failed.
     #[test]
     fn all_syncs_fail_after_one_has_failed() {
         let files = WatchedFiles::default();

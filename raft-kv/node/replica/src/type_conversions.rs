@@ -142,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    /// F-O6: a no-op may be written to a full disk, also in a batch with commands.
+    /// A no-op may be written to a full disk, also in a batch with commands.
     #[test]
     fn noop_entry_may_use_the_reserved_disk_space() {
         let uses_reserve = |full, payloads: &[Payload]| {

@@ -22,7 +22,7 @@ fn restored_state(checksum: u32, at: u64) -> RestoredState {
 }
 
 /// Two initial members with different restored states do not bootstrap, and each reports the
-/// difference. F-O3.
+/// difference.
 #[test]
 fn nodes_with_different_restored_states_do_not_bootstrap() {
     let ours = restored_state(1, 100);

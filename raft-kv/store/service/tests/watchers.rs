@@ -1,4 +1,5 @@
-//! The watchers of a node, compared with the history of its store. F-C8, F-C9.
+//! The watchers of a node, compared with the history of its store. A watch must not lose or repeat
+//! events.
 
 use std::collections::{BTreeMap, BTreeSet};
 

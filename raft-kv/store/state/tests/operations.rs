@@ -496,7 +496,7 @@ fn store_keeps_no_reference_to_the_received_command_bytes() {
     );
 }
 
-/// Known fault F-L22.
+/// An unknown format must not be read as a known one.
 #[test]
 fn an_unknown_command_stops_the_node_and_changes_nothing() {
     let mut machine = Machine::new(Settings::default());

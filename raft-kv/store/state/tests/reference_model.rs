@@ -217,7 +217,7 @@ proptest! {
     }
 
     /// No command is executed twice, whatever the limits on replies are, and all replies to it
-    /// agree. F-C1.
+    /// agree.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
     fn a_retried_command_is_applied_once(

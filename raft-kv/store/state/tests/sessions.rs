@@ -8,7 +8,6 @@ use crate::harness::{Machine, command, put, put_if, upgrade_cluster_version};
 
 const TOO_MANY_OUTSTANDING: Reply = Reply::Session(SessionReply::TooManyOutstanding);
 
-/// Known fault F-C1.
 #[test]
 fn a_retry_returns_the_first_reply_and_is_not_applied() {
     let mut machine = Machine::new(Settings::default());

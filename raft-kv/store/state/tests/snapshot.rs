@@ -80,7 +80,7 @@ fn apply_step(step: &Step, command: Option<&Command>, machine: &mut Machine) -> 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
-    /// A restored store behaves like the original. A clone does not change. F-S6, F-S9.
+    /// A restored store behaves like the original. A clone does not change.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
     fn a_restored_store_equals_the_original(
@@ -363,7 +363,6 @@ fn snapshot_with_keys_out_of_order_is_rejected() {
     assert!(restore_error(&swapped).contains("key 2, byte 251: the keys do not ascend"));
 }
 
-/// Known fault F-L22.
 #[test]
 fn snapshot_of_a_newer_release_fails_with_a_version_error() {
     let bytes = write(&sample_store());

@@ -27,7 +27,7 @@ fn lessor() -> Lessor {
     lessor
 }
 
-/// Known fault F-C12.
+/// A change of leader must not make a lease expire before its TTL has passed.
 #[test]
 fn a_new_leader_gives_short_leases_their_full_time() {
     let leases = leases_with_ttls(&[(1, 1000), (2, 3000)]);
@@ -42,8 +42,8 @@ fn a_new_leader_gives_short_leases_their_full_time() {
     assert_eq!(lessor.remaining_ms(2), Some(3000));
 }
 
-/// A node reads its clock in whole steps at the start of a round. The lease is granted or
-/// renewed later in the round, which may be long. F-C12.
+/// A node reads its clock in whole steps at the start of a round. The lease is granted or renewed
+/// later in the round, which may be long.
 #[test]
 fn lease_never_expires_before_its_ttl_has_passed() {
     const TTL_MS: u64 = 1003;
@@ -81,7 +81,6 @@ fn lease_never_expires_before_its_ttl_has_passed() {
     }
 }
 
-/// Known fault F-C12.
 #[test]
 fn lease_cannot_be_renewed_after_its_expiry_was_proposed() {
     let leases = leases_with_ttls(&[(1, 1000), (2, 1000)]);
