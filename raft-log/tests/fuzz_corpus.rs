@@ -2,6 +2,10 @@
 //!
 //! `RAFT_LOG_CORPUS=write cargo test --test raft-log fuzz_corpus::` writes the seeds again, after
 //! a change of the format.
+//!
+//! `cargo xtask fuzz --only directory,segment,snapshot` runs the fuzzer, with the same assertions
+//! (`raft-log/tests/hostile/mod.rs`). When it finds a bug, fix it, and save the input in the
+//! target's folder in `raft-log/fuzz/corpus`.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: runs libFuzzer on the parsers. `xtask/fuzz/README.md` lists the targets.
+//! `cargo xtask fuzz`: runs libFuzzer on the parsers. See `xtask/fuzz/README.md`.
 //!
 //! We have no unsafe code, so no sanitizer is needed, and the stable compiler is enough.
 

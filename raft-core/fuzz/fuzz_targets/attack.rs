@@ -1,4 +1,7 @@
 //! Attacks one node with arbitrary inputs. `raft-core/tests/attack/mod.rs` describes the checks.
+//!
+//! Run it with `cargo xtask fuzz --only attack`. When it finds a bug, fix it, and save the input in
+//! `raft-core/fuzz/corpus/attack`, which `raft-core/tests/hostile.rs` replays.
 #![no_main]
 
 #[path = "../../tests/attack/mod.rs"]

@@ -1,5 +1,10 @@
 //! Turns bytes into inputs, for the fuzzer and the property tests. All bytes are valid, and small
 //! changes of them cause small changes of the inputs.
+//!
+//! After a change to this file, the inputs in `raft-core/fuzz/corpus` describe different runs.
+//! Together they must still reach each event that `raft-core/tests/hostile.rs` lists. If they do
+//! not, make a new corpus with `cargo +nightly fuzz run attack -- -max_len=600` and
+//! `cargo +nightly fuzz cmin attack`.
 
 use bytes::Bytes;
 use raft_core::*;

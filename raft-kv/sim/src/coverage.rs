@@ -1,5 +1,8 @@
 //! Coverage marks: rare events that the runs of a campaign have to reach. If a mark is never hit,
 //! the campaign has not tested that event.
+//!
+//! With `--marks`, a campaign fails unless it hits every mark. A new command or condition of the
+//! store does not compile until it has a mark.
 
 use std::collections::BTreeMap;
 

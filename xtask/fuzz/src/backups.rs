@@ -1,5 +1,8 @@
 //! The target `backups`: every input that becomes the state of a node. An accepted state must be
 //! usable.
+//!
+//! The target starts no node from a restored backup. It checks that the restored data directory can
+//! be loaded, but only for the key-value store.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -1,7 +1,33 @@
-//! The fuzz targets of the node, the store and the binaries. `xtask/fuzz/README.md` lists them.
+//! The fuzz targets of the node, the store and the binaries: `decoders`, `port`, `peers`,
+//! `store-files` and `backups`. Each has a module that describes it. `xtask/fuzz/README.md` says
+//! what to do with a finding.
 //!
 //! As `cargo xtask fuzz` builds it, this binary is libFuzzer. In any other build, it replays an
 //! input, or checks the seeds.
+//!
+//! No input may cause a panic or an overflow, hang, or take memory out of proportion to its length.
+//! The targets recompute most checksums in a mutated input, so that it reaches the code behind
+//! them.
+//!
+//! # Add a parser
+//!
+//! To fuzz a new message, add its golden sample to `tests/wire` in the crate that defines it. The
+//! fuzzer uses these samples as *seeds*, the valid inputs that it mutates. For another format,
+//! append a `Parser` with seeds to the list `PARSERS` of a target. `cargo xtask ci --only fuzz`
+//! fails unless the code accepts more than a third of each parser's seeds, because the fuzzer would
+//! otherwise be stuck at an early check.
+//!
+//! # What is left out
+//!
+//! - TLS and HTTP/2 frames are not fuzzed, because rustls and h2 parse them. Neither are flags,
+//!   settings, and the client code that acts on a decoded response.
+//! - Inputs have a few KiB. Only requests to the etcd API can have about 160 KiB, so that they
+//!   reach the code for large messages.
+//! - Some checksums are not recomputed, so the code behind them is rarely reached: those of a
+//!   database's metadata, of the trailer of the store's snapshot file, and of the store's state and
+//!   the sessions in a snapshot that a peer sends.
+//! - A leader validates commands before it appends them, but the fuzzer also applies invalid ones.
+//!   They must cause no panic, but may leave a state whose snapshot cannot be restored.
 
 #![cfg_attr(fuzzing, no_main)]
 #![allow(unexpected_cfgs, reason = "`fuzzing`, and the features of raft-cli")]

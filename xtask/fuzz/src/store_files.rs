@@ -2,6 +2,8 @@
 //!
 //! An input replaces a part of a small data directory. Then a node starts on it, and reads and
 //! writes. `verify` and `recover` read it too.
+//!
+//! The backup that `recover` saves must be usable.
 
 use std::fs;
 use std::io::Read;

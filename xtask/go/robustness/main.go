@@ -1,5 +1,14 @@
 // Sends the traffic of etcd's robustness tests to three nodes, injects faults, and lets etcd's
 // validation judge the history. `cargo xtask robustness` builds and starts this program.
+//
+// The validation checks linearizability (with Porcupine), watches, and reads at old revisions. All
+// nodes must end with the same data, and no difference from etcd is tolerated. The values are small
+// and stay in memory, the membership does not change, and there is no TLS.
+//
+// A seed chooses the traffic, the settings and the faults, but not the requests and their timing,
+// so a failure may not repeat. Every second run has 50 ms RTT between the nodes. The program stops
+// at the first run that fails, keeps its history, logs and data, and prints their folder. Copy them
+// before you try the seed again.
 package main
 
 import (

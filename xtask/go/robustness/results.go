@@ -1,4 +1,11 @@
 // Reports the result of each run, and decides whether all runs together have proved enough.
+//
+// A run is incomplete if no check failed, but the clients made too few changes, or only
+// linearizability was checked. The other checks must know which write created each revision. That
+// is unknown if a write got no response, and its revision was compacted before any client saw it.
+//
+// The runs prove too little if at least half of them are incomplete, if most partitions blocked no
+// traffic, or if no node installed a snapshot in 40 runs or more.
 
 package main
 

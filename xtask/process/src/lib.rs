@@ -1,4 +1,11 @@
-#![doc = include_str!("../README.md")]
+//! Starts, signals, measures and stops the processes of tests and tools.
+//!
+//! All tests create their processes with [`hermetic_command`], so that they behave the same in
+//! every developer's shell. A [`Process`] is killed when it is dropped, so a test that fails does
+//! not leave it behind.
+//!
+//! Platform-specific code is in `system`. Windows has no signals, and cannot pause a process. This
+//! crate knows nothing about Raft; the package xtask-cluster runs clusters of nodes.
 
 mod hermetic;
 pub mod mimalloc;

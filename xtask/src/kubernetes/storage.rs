@@ -1,4 +1,18 @@
-//! Runs Kubernetes' own storage tests against raft-kv. See `xtask/go/kubernetes/README.md`.
+//! Runs Kubernetes' own storage tests against raft-kv: the packages `etcd3` and `cacher` of
+//! `k8s.io/apiserver`, unchanged. This needs Linux and Go.
+//!
+//! One file of that library starts an etcd for each test. We copy the library into `target`,
+//! replace the file with `xtask/go/kubernetes/test_server.go`, and add
+//! `xtask/go/kubernetes/progress_test.go`. The command fails if a test fails, is missing, or is
+//! skipped unexpectedly.
+//!
+//! Some tests have time limits, and can fail on a busy machine. To find out whether raft-kv is at
+//! fault, run the test against etcd, in `xtask/go/kubernetes`:
+//! `go test k8s.io/apiserver/pkg/storage/cacher -run NAME`.
+//!
+//! For a new release of Kubernetes, run `go get k8s.io/apiserver@VERSION` and `go mod tidy` there,
+//! and correct the expected numbers of tests below. The robustness driver shares the Go module, so
+//! etcd's client can be newer here than in Kubernetes.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

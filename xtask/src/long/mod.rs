@@ -3,6 +3,10 @@
 //!
 //! Most parts run one after the other, and the rest in `LAST_STAGE`. Each result is saved at once
 //! (`saved_results.rs`), so the same command continues an interrupted run.
+//!
+//! A continued run skips what has passed on this commit, and the simulator continues its series of
+//! seeds. Seeds that have failed are kept, and run again until they pass. The command fails if a
+//! check could not run.
 
 pub(crate) mod baseline;
 mod builds;

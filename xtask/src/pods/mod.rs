@@ -2,6 +2,16 @@
 //!
 //! `kubernetes.sh` starts an isolated Kubernetes, `scenarios.sh` has the tests, and `manifest.sh`
 //! renders `docs/kubernetes.yml`.
+//!
+//! The suites delete pods and volumes, scale, copy the namespace, and upgrade from the previous
+//! release. No write may fail or be lost. The isolated Kubernetes needs root, cgroup v1, micromamba
+//! and iptables. With `--kubeconfig`, no namespace is copied.
+//!
+//! These parts of the chart are only rendered, and have never run: the certificate of cert-manager,
+//! required anti-affinity, Services of other types, and the probe's `initialDelaySeconds` for
+//! Kubernetes before 1.34. No test drains or loses a machine, so the disruption budget is never
+//! used. Argo CD, Flux and OpenShift were never tried. The Dockerfile was built only with buildah,
+//! on local base images whose `cargo` copied finished binaries.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -2,6 +2,9 @@
 //!
 //! Some parts only compile (`compile.rs`). The others run binaries under Wine (`wine.rs`) or qemu
 //! (`emulation.rs`). All of them use a target directory of their own.
+//!
+//! Wine uses the files and sockets of Linux, and qemu the memory ordering of the host. So they
+//! cannot show that our writes are durable on NTFS, or that ARM's weaker ordering does no harm.
 
 pub(crate) mod compile;
 mod emulation;

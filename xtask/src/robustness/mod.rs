@@ -1,6 +1,6 @@
 //! `cargo xtask robustness`: etcd's validation judges the histories of real nodes under faults.
 //!
-//! This module builds and starts the driver. See `xtask/go/robustness/README.md`.
+//! This module builds and starts the driver. `xtask/go/robustness/main.go` describes it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

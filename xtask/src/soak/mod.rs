@@ -8,6 +8,15 @@
 //! `app` has the shorter soak test of an application with a `State`.
 //!
 //! The first failure of any thread ends the run, and its files are kept.
+//!
+//! Three nodes run with TLS, authentication and 30 ms RTT. Each round has kills, a partition, a
+//! pause, corrupt files, a replaced member, new certificates and a restored backup. No write may be
+//! lost, no watch may miss a change, no lock may have two holders, no lease may expire early, and
+//! no alarm may be false. One node is never restarted, and its resources must stop growing. A run
+//! also fails if it has exercised too little.
+//!
+//! The clocks run at their usual speed, so no certificate expires and no daily task repeats. The
+//! test needs the permission to trace its child processes, to read mimalloc's pages.
 
 mod alarms;
 pub mod app;

@@ -6,6 +6,8 @@
 //!
 //! Memory is judged twice. The *heap* is what a node has allocated and not freed, so it shows a
 //! leak soonest. Resident memory also includes the free space that the allocator retains.
+//!
+//! A leak that stays within the tolerances below does not fail a run.
 
 use std::path::Path;
 use std::time::Duration;

@@ -2,6 +2,10 @@
 //!
 //! Standard output has the line `ready:` and the results of commands. Standard error has one line
 //! per event. The nodes' logs go to files.
+//!
+//! The demo collects what it observes in one `picture`, and the scripts in `page` draw each picture
+//! anew. Browsers run them as they are. Their types are in JSDoc comments, which
+//! `cargo xtask ci --only scripts` checks with Node.js.
 
 mod command;
 mod data_dir;

@@ -3,6 +3,9 @@
 //! First the cluster goes through all releases of the application, and loses each disk once. Then
 //! it goes through identical rounds of faults, in which its resources must stop growing. Writers
 //! run all the time.
+//!
+//! A run takes about 15 minutes and makes a few thousand writes, which reveal only a fast leak.
+//! `--rounds 60` looks for slower ones.
 
 pub(crate) mod backups;
 mod connection;
