@@ -1,7 +1,26 @@
 //! `cargo xtask bench counts`: fails if an operation has become more expensive.
 //!
 //! Times vary too much for that. So it counts the instructions, allocations and system calls of
-//! three real nodes under callgrind, and compares them with the figures in a file.
+//! three real nodes under callgrind, and compares them with the figures in a file. It needs Linux
+//! with glibc, valgrind and a C compiler. The nodes run in lockstep (`lockstep.c`), so the counts
+//! do not show the cost of timers, contention or cache misses.
+//!
+//! | part of a load's name | meaning |
+//! | --- | --- |
+//! | `etcd`, `native`, `state` | etcd's API; raft-kv's own protocol; a counter as a `State` |
+//! | `get`, `put`, `range` | one of 1,000 keys with values of 256 bytes; a range has 500 of them |
+//! | `page` | 100 keys of a list at a fixed revision |
+//! | `past` | all keys were overwritten after that revision |
+//! | `watch` | resumes a watch at the first revision, receives one event, and ends the watch |
+//! | `lock`, `lock-handoff` | takes and releases a lock: alone, or among eight contenders |
+//! | `32` | 32 requests at once, instead of one |
+//! | `follower` | the client asks a follower, instead of the leader |
+//! | `large` | values of 64 KiB, with the history files that they fill |
+//! | `x10` | ten times the keys and past revisions, and 1,000 watches |
+//!
+//! Renew the file with `--write` when a cost has fallen, an increase is intended or a tool has
+//! changed, and explain the change in the commit. To see the counts by function, run
+//! `callgrind_annotate --threshold=100 target/bench/counts/etcd-put/n1/profile.3`.
 
 mod binaries;
 mod clients;
