@@ -1,5 +1,4 @@
-//! Runs the commands in `docs/operations` and `docs/operations/users.md`: every block marked `sh`,
-//! in order.
+//! Runs the commands in `docs/operations`: every block marked `sh`, in order.
 //!
 //! Each page gets its own shell and directory, with the built binaries in PATH. The first error
 //! ends the shell.
@@ -50,7 +49,7 @@ fn script(page: &Path) -> String {
 fn the_commands_in_the_operations_guide_work() {
     let _ports = lock_default_ports();
     let docs = workspace_root().join("docs");
-    let index = docs.join("operations/install.md");
+    let install = docs.join("operations/install.md");
     let users = docs.join("operations/users.md");
 
     // Each page begins with the cluster that install.md starts. The page on users starts its own.
@@ -58,9 +57,9 @@ fn the_commands_in_the_operations_guide_work() {
     for page in fs::read_dir(docs.join("operations")).unwrap() {
         let page = page.unwrap().path();
         let commands = script(&page);
-        if page != index && page != users && !commands.is_empty() {
+        if page != install && page != users && !commands.is_empty() {
             println!("{}", page.display());
-            output += &run(&(script(&index) + &commands));
+            output += &run(&(script(&install) + &commands));
         }
     }
     assert!(output.contains("\nred\n"), "{output}");
