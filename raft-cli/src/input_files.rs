@@ -55,7 +55,15 @@ impl ValueSource {
             let failure = Failure::usage("the shell reads its commands from standard input");
             return Err(failure.hint("use --file FILE, or add --literal to store the text -"));
         }
-        read_with(context, &path, read).map(Bytes::from)
+
+        let value = read_with(context, &path, read)?;
+        // Either the command before the pipe has failed, or a script's text happens to be `-`.
+        if value.is_empty() && !self.file {
+            let failure = Failure::usage("the value - means standard input, which is empty");
+            return Err(failure
+                .hint("add --file to allow an empty input, or --literal to store the text -"));
+        }
+        Ok(value.into())
     }
 }
 

@@ -288,6 +288,26 @@ fn put_reads_its_value_from_a_file_or_stdin() {
 }
 
 #[test]
+fn an_empty_standard_input_replaces_no_value_by_accident() {
+    let env = TestEnv::new(1);
+    env.run_cli(&["put", "a", "1"]).assert_prints("OK 2\n");
+    let without_input = |arguments: &[&str]| env.run_with_input(cli_command().args(arguments), "");
+
+    for arguments in [&["put", "a", "-"][..], &["cas", "a", "1", "-"]] {
+        without_input(arguments)
+            .assert_exit_code(2)
+            .assert_stderr_starts_with("error: the value - means standard input, which is empty");
+        env.run_cli(&["get", "-n", "a"]).assert_prints("1");
+    }
+
+    // Both options that the hint names work.
+    for (option, stored) in [("--literal", "-"), ("--file", "")] {
+        without_input(&["put", "a", "-", option]).assert_exit_code(0);
+        env.run_cli(&["get", "-n", "a"]).assert_prints(stored);
+    }
+}
+
+#[test]
 fn a_failed_condition_exits_with_4() {
     let env = TestEnv::new(1);
     env.run_cli(&["put", "a", "1", "--if-absent"])
