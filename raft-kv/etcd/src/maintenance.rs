@@ -21,7 +21,7 @@ use raft_node_protocol::etcdctl_padding::etcd_padding;
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::{
     BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, MESSAGE_TOO_LARGE, NO_DOWNGRADE_IN_PROGRESS,
@@ -385,13 +385,14 @@ pub(crate) async fn move_leader(
     raw::begin_leadership_transfer(&call.client, Some(target_id)).await?;
     // Wait until the target leads, as etcd does. Our leader replies when the transfer begins.
     let transferred = async {
+        let mut pause = PollPause::up_to(STATUS_POLL_INTERVAL);
         loop {
             let status = local_status(&call.client).await;
             let leader = status.ok().and_then(|(_, status)| status.leader);
             if leader.is_some_and(|leader| leader.node == target_id) {
                 return response;
             }
-            sleep(STATUS_POLL_INTERVAL).await;
+            pause.wait().await;
         }
     };
     let transferred = timeout_at(call.effective_deadline, transferred).await;
