@@ -192,6 +192,29 @@ fn snapshot_save_with_keep_deletes_the_oldest_backups() {
 }
 
 #[test]
+fn snapshot_save_with_keep_spares_the_last_backup_of_another_cluster() {
+    with_real_node(|home, cli| {
+        let dir = home.join("backups");
+        std::fs::create_dir(&dir).unwrap();
+        let backup = |year| dir.join(format!("raft-kv-{year}0101T000000Z.snap"));
+        let [other_old, other_last, own] = [2019, 2020, 2021].map(backup);
+
+        let fixtures =
+            std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/fixtures");
+        for file in [&other_old, &other_last] {
+            std::fs::copy(fixtures.join("0.1.0/store/backup"), file).unwrap();
+        }
+        run_with_input(cli(&["snapshot", "save"]).arg(&own), "").assert_exit_code(0);
+
+        run_with_input(cli(&["snapshot", "save", "--keep=1"]).arg(&dir), "")
+            .assert_exit_code(0)
+            .assert_stderr_has(&format!("kept {}, the last backup", other_last.display()));
+        assert!(other_last.exists() && !other_old.exists() && !own.exists());
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 2);
+    });
+}
+
+#[test]
 fn snapshot_save_to_stdout_writes_only_the_backup() {
     with_real_node(|home, cli| {
         let file = home.join("backup.snap");

@@ -1,9 +1,11 @@
 //! Backup rotation for `snapshot save --keep`: a directory of backups with timestamped names.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
+use raft_kv_state::backup::read_cluster_id;
 use time::OffsetDateTime;
 
 use crate::failure::{Exit, Failure, Outcome};
@@ -50,19 +52,35 @@ impl BackupDirectory {
     }
 
     /// Deletes old backups after the new one was saved, so that `count` are left.
+    ///
+    /// The newest backup of each other cluster stays too. If a new cluster has taken over the
+    /// addresses by mistake, that backup is the only way back.
     pub(super) fn keep_newest(self, count: NonZeroUsize) -> Outcome {
-        let surplus = self.older_backups.iter().rev().skip(count.get() - 1);
-        for old in surplus.chain(&self.partial_files) {
-            let shown = old.display();
-            fs::remove_file(old).map_err(|error| {
-                let message =
-                    format!("the backup is saved, but {shown} cannot be deleted: {error}");
-                Failure::new(Exit::Other, message)
-            })?;
-            print_note(format_args!("deleted {shown}"));
+        let newest_first = self.older_backups.iter().chain([&self.new_file]).rev();
+        let mut clusters = BTreeSet::new();
+        for (newer_count, backup) in newest_first.enumerate() {
+            let is_surplus = newer_count >= count.get();
+            match read_cluster_id(backup) {
+                Ok(cluster) if clusters.insert(cluster) && is_surplus => print_note(format_args!(
+                    "kept {}, the last backup of the earlier cluster {cluster}; delete it if you no longer need it",
+                    backup.display()
+                )),
+                _ if is_surplus => delete(backup)?,
+                _ => {}
+            }
         }
-        Ok(())
+        self.partial_files.iter().try_for_each(|file| delete(file))
     }
+}
+
+fn delete(file: &Path) -> Outcome {
+    let shown = file.display();
+    fs::remove_file(file).map_err(|error| {
+        let message = format!("the backup is saved, but {shown} cannot be deleted: {error}");
+        Failure::new(Exit::Other, message)
+    })?;
+    print_note(format_args!("deleted {shown}"));
+    Ok(())
 }
 
 fn backup_name(time: OffsetDateTime) -> String {

@@ -50,7 +50,7 @@ pub(crate) enum SnapshotCommand {
         #[arg(long)]
         force: bool,
         /// Save under a timestamped name, such as raft-kv-20270131T000000Z.snap, and delete all but
-        /// the newest N backups with such names
+        /// the newest N backups with such names, and the last one of each earlier cluster
         #[arg(long, value_name = "N", conflicts_with = "force")]
         keep: Option<NonZeroUsize>,
     },

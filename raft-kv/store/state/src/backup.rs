@@ -21,6 +21,7 @@ use crate::{Settings, Store, StoreSessions, StoreSnapshotError, ValuesInFile, wi
 
 pub use raft_node_machine::backup_file::{
     BackupError, BackupWriteError, BackupWriter, JumpTooFar, NewerBackup, directory_of, is_stdout,
+    read_cluster_id,
 };
 pub use raft_node_machine::wire::SnapshotFile;
 

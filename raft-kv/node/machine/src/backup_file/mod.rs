@@ -102,6 +102,16 @@ pub fn summary_of(cluster: ClusterId, file: SnapshotFile, state_hash: u64) -> Su
     }
 }
 
+/// Reads which cluster a backup is from, without reading or verifying its state.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn read_cluster_id(path: &Path) -> Result<ClusterId, BackupError> {
+    let input = BackupInput::open(path)?;
+    let head = input.read_head(&mut BufReader::new(input.reader()?))?;
+    Ok(head.cluster)
+}
+
 impl<S: BackupContent> Backup<S> {
     /// Reads and verifies a backup. Parts of the state may stay in the file, which must not change
     /// while they are used.
