@@ -131,6 +131,15 @@ impl Output {
         self.write_raw(b"\n")
     }
 
+    /// Like [`write_fields`](Self::write_fields), for a line with a key and no value. A key with a
+    /// line break is escaped even for a pipe, where the rest of it would pass for another key.
+    pub(crate) fn write_key_fields(&mut self, fields: &[&[u8]]) -> io::Result<()> {
+        if self.escapes_control_characters || !fields.iter().any(|field| field.contains(&b'\n')) {
+            return self.write_fields(fields);
+        }
+        self.with_escaping(|output| output.write_fields(fields))
+    }
+
     /// Writes a JSON value on one line.
     pub(crate) fn write_json(&mut self, value: &Value) -> io::Result<()> {
         // JSON is escaped for pipes too, because escaping does not change the decoded value.

@@ -92,13 +92,16 @@ fn control_characters_are_escaped_on_a_terminal_but_not_in_a_pipe() {
         )
     };
     let piped = run(&["sh", "-c"]);
-    let exact = format!("{key}\n{key}\t{value}\n{value}\n2\t{value}\n2\tput\t{key}\t{value}\n");
+    // In a list of keys, each line is one key.
+    let escaped_key = r"job/\x1b[2J\x0a";
+    let exact =
+        format!("{escaped_key}\n{key}\t{value}\n{value}\n2\t{value}\n2\tput\t{key}\t{value}\n");
     assert!(piped.stdout.starts_with(&exact), "{piped:?}");
 
     let shown = run(&["script", "--quiet", "/dev/null", "--command"]).stdout;
     let is_harmless = |c: char| !c.is_control() || "\r\n\t".contains(c);
     assert!(shown.chars().all(is_harmless), "{shown:?}");
-    let key = r"job/\x1b[2J\x0a";
+    let key = escaped_key;
     let line = r"\x1b]0;a\x07\x09b\x0ac\xc2\x9bm";
     let value = "\\x1b]0;a\\x07\tb\r\nc\\xc2\\x9bm";
     let escaped = format!("{key}\r\n{key}\t{line}\r\n{value}\r\n2\t{line}\r\n");

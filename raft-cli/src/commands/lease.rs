@@ -187,7 +187,7 @@ async fn show_lease(context: &mut Context, id: LeaseId) -> Outcome {
         output.write_line(format_args!("remaining\t{remaining}"))?;
     }
     for key in &info.keys {
-        output.write_fields(&[b"key", key])?;
+        output.write_key_fields(&[b"key", key])?;
     }
     Ok(())
 }

@@ -146,7 +146,7 @@ async fn print_pages(
             if context.output.is_json() {
                 listed.push(listed_json(kv, options.keys_only));
             } else if options.keys_only {
-                context.output.write_fields(&[&kv.key])?;
+                context.output.write_key_fields(&[&kv.key])?;
             } else {
                 context.output.write_fields(&[&kv.key, &kv.value])?;
             }

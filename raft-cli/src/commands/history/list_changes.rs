@@ -147,7 +147,7 @@ fn print_changed_keys(output: &mut Output, update: &Update) -> Outcome {
             }
             output.write_json(&json)?;
         } else {
-            output.write_fields(&[revision.to_string().as_bytes(), kind.as_bytes(), key])?;
+            output.write_key_fields(&[revision.to_string().as_bytes(), kind.as_bytes(), key])?;
         }
     }
     Ok(())
@@ -243,6 +243,6 @@ impl RevisionSummary {
         output.write_text(format!("{revision}\t{put} put\t{deleted} deleted\t"))?;
         let others = if put + deleted > 1 { " …" } else { "" };
         let keys = [&first_key, others.as_bytes()].concat();
-        Ok(output.write_fields(&[&keys])?)
+        Ok(output.write_key_fields(&[&keys])?)
     }
 }
