@@ -202,7 +202,8 @@ async fn a_rolled_back_sole_voter_is_reported_as_split_brain_until_it_halts() {
     site.cli(&[1, 2, 3], "health --wait 1m").assert_exit_code(0);
 
     let backup = site.home.path().join("halted.snap");
-    recover(&[site.dir(1)], &backup, false).unwrap();
+    let recovered = recover(&[site.dir(1)], &backup, false).unwrap();
+    assert_eq!(recovered.report.unapplied, None);
     let config = site.sole_voter_config(4);
     restore(&RestoreOptions::new(
         backup,

@@ -463,7 +463,8 @@ async fn a_backup_of_data_files_is_restored() {
     let (mut nodes, _) = cluster_with_evicted_values(1).await;
     nodes.stop_all().await;
     let backup = nodes.home.path().join("backup");
-    recover(&[nodes.config(1).node.data_dir], &backup, false).unwrap();
+    let recovered = recover(&[nodes.config(1).node.data_dir], &backup, false).unwrap();
+    assert!(recovered.lost.is_empty());
 
     let mut new = Nodes::new(1);
     restore_node(&new.config(1), &backup);

@@ -184,7 +184,8 @@ fn recover_despite_corruption(fixture: &Fixture, backup: &Path) {
         .open(corrupt.wait_for_data_file(".snap"));
     snapshot.unwrap().write_all_at(&[0xff; 4096], 4096).unwrap();
 
-    recover(&[corrupt.path(DATA_DIR)], backup, false).unwrap();
+    let recovered = recover(&[corrupt.path(DATA_DIR)], backup, false).unwrap();
+    assert_eq!(recovered.report.unapplied, None);
 }
 
 async fn check_content(fixture: &Fixture, node: Node) {

@@ -285,7 +285,7 @@ fn recover(disk: &SimDisk) -> Option<()> {
     drop(raft_kv_files::verify(&dir, None));
 
     let backup = home.path().join("backup");
-    raft_kv_files::recover::recover(&[dir], &backup, false).ok()?;
+    let _recovered = raft_kv_files::recover::recover(&[dir], &backup, false).ok()?;
     let BackupState::Store(store) = Backup::read(&backup).unwrap().state else {
         panic!("the backup has no store");
     };

@@ -21,6 +21,7 @@ use super::{
 /// The result of [`recover`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[must_use = "the backup may lack acknowledged writes; check `report.unapplied`"]
 pub struct Recovered {
     /// Which files and log entries the state was built from.
     pub report: Report,

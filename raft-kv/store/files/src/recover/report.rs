@@ -10,6 +10,7 @@ use raft_node_disk::recover::Report;
 /// The result of a recovery of the store.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[must_use = "the backup may lack acknowledged writes; check `lost` and `report.unapplied`"]
 pub struct Recovered {
     /// Which files and log entries the state was built from.
     pub report: Report,
