@@ -183,7 +183,7 @@ impl Raft {
     }
 
     /// Shortens the election timeout, because the leader is presumably dead. Use this when the
-    /// connection to the leader has ended, or when this process has just started.
+    /// connection to the leader has ended or fallen silent, or when this process has just started.
     ///
     /// The followers start elections after `least_ticks`, one heartbeat interval apart, in the
     /// order of their priorities and ids. A node without a leader adds a random time instead, of up

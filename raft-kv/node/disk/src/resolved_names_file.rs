@@ -1,5 +1,5 @@
 //! The file `resolved-names`: the last DNS answers for the members' host names.
-//! `docs/reference/guarantees.md` explains its use. A node also works without it.
+//! `docs/operations/members.md` explains its use. A node also works without it.
 //!
 //! # Format
 //!

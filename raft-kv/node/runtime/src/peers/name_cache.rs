@@ -1,5 +1,5 @@
 //! Remembers the IP addresses of the members' host names, for a restart while DNS is down. See
-//! `docs/reference/guarantees.md`.
+//! `docs/operations/members.md`.
 
 use std::io;
 use std::net::SocketAddr;

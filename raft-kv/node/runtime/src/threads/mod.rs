@@ -1,13 +1,14 @@
 //! The threads that run blocking work, such as disk I/O, for the node loop. They send their results
 //! to the loop's inbox.
 //!
-//! An idle node has only the thread that writes its log. The others start when they have work, or
-//! all nodes of the process share them.
+//! An idle node has only the thread of its loop, and the one that writes its log. The others start
+//! when they have work, or all nodes of the process share them.
 //!
 //! Slow reads run in tokio's blocking pool. These are the most important other threads of a node:
 //!
 //! | thread | task |
 //! | --- | --- |
+//! | `raft-node` | runs the node loop and the connections |
 //! | `raft-log-write` | writes and syncs the log |
 //! | `raft-log-prepare` | prepares the log's next segment file before it is needed |
 //! | `file-check` | scrubs all files: once a day, after corruption, and on request |
