@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "raft-kv"
     app.kubernetes.io/instance: "raft-kv"
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   maxUnavailable: 1
   selector:
@@ -23,7 +23,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "raft-kv"
     app.kubernetes.io/instance: "raft-kv"
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 data:
   RAFT_KV_CLUSTER: 1=raft-kv-1.raft-kv:7101,2=raft-kv-2.raft-kv:7101,3=raft-kv-3.raft-kv:7101
   # While this is "false", nodes that all have empty volumes bootstrap a new cluster. Change it
@@ -38,7 +38,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "raft-kv"
     app.kubernetes.io/instance: "raft-kv"
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/component: headless
 spec:
   clusterIP: None
@@ -59,7 +59,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "raft-kv"
     app.kubernetes.io/instance: "raft-kv"
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/component: client
 spec:
   type: ClusterIP
@@ -76,7 +76,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "raft-kv"
     app.kubernetes.io/instance: "raft-kv"
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   serviceName: raft-kv
   replicas: 3
@@ -101,7 +101,7 @@ spec:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: raft-kv
         app.kubernetes.io/name: raft-kv
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
     spec:
       automountServiceAccountToken: false
       # The variables for a Service named raft-kv would look like options of the node.
@@ -124,7 +124,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: raft-kv
-          image: raft-kv:0.4.0
+          image: raft-kv:0.5.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

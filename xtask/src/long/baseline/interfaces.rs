@@ -16,7 +16,7 @@ use crate::checks::{needs, run_to_success};
 
 /// A release whose interfaces the next one is meant to break. Once the source has another version,
 /// this has no effect, so it cannot excuse a patch release.
-const BROKEN_ON_PURPOSE: Option<&str> = Some("0.4.0");
+const BROKEN_ON_PURPOSE: Option<&str> = None;
 
 /// The libraries that users choose. The others count only as far as these export their items.
 const PUBLIC: [&str; 6] = [
