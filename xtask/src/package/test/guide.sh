@@ -107,6 +107,20 @@ setup_rejects_the_wrong_directory() {
   cmp certs/node-1/tls.crt "$servers/1/root/etc/raft-kv/tls/tls.crt"
 }
 
+# Server 4 is still new, and later becomes node 4.
+setup_helps_after_a_mix_up_of_servers() {
+  raft-cli init --dir named one.invalid two.invalid three.invalid >/dev/null
+  scp -r raft-kv_*.deb certs/node-2 named root@10.0.0.4:
+  ssh root@10.0.0.4 'apt-get install -y ./raft-kv_*.deb'
+  fails_with 'no address of this server' ssh root@10.0.0.4 raft-kv-setup node-2
+  ssh root@10.0.0.4 'test ! -e /etc/raft-kv/tls/tls.key'
+
+  # With host names, the mistake shows only later.
+  ssh root@10.0.0.4 raft-kv-setup named/node-1
+  fails_with 'make this server another node' ssh root@10.0.0.4 raft-kv-setup named/node-3
+  ssh root@10.0.0.4 'systemctl stop raft-kv && mv /etc/raft-kv/config.toml /var/lib/raft-kv/node .'
+}
+
 setup_drops_no_ca_that_was_added_on_the_server() {
   local trusted=$servers/1/root/etc/raft-kv/tls/ca.crt
   cat other/ca/ca.crt >>"$trusted"
@@ -174,7 +188,7 @@ membership_changes() {
 
 one_machine() {
   mkdir local && cd local
-  paste_block install.md 'On one machine' 2>nodes.log
+  paste_block install.md 'Run a local cluster' 2>nodes.log
   raft-cli --tls-dir certs/admin put colour red
   fails_with 'may not' raft-cli --tls-dir certs/monitor delete colour
 }
@@ -187,6 +201,7 @@ PATH=$PATH:$PWD/installed/usr/bin
 
 first_day
 setup_rejects_the_wrong_directory
+setup_helps_after_a_mix_up_of_servers
 setup_drops_no_ca_that_was_added_on_the_server
 renewal_and_rotation
 disk_loss_and_restore
