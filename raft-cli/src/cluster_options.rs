@@ -3,7 +3,11 @@
 
 use std::ffi::OsStr;
 
+use clap::Parser;
+use clap::error::ErrorKind;
 use raft_kv_command_line::quoting::quote_option;
+
+use crate::command_line::Cli;
 
 /// The global options that select the cluster and the user. Each element is the name of an option,
 /// and the option with its quoted value.
@@ -44,11 +48,29 @@ impl ClusterOptions {
         while let Some((before, command)) = rest.split_once(START)
             && let Some((arguments, after)) = command.split_once('`')
         {
-            text.extend([before, START, &self.append_to(arguments), "`"]);
+            if takes_cluster_options(arguments) {
+                text.extend([before, START, &self.append_to(arguments), "`"]);
+            } else {
+                text.extend([before, START, arguments, "`"]);
+            }
             rest = after;
         }
         text + rest
     }
+}
+
+/// False for a command that needs no cluster, and for the mere name of a command, which would look
+/// complete with options.
+fn takes_cluster_options(arguments: &str) -> bool {
+    let words = ["raft-cli"].into_iter().chain(arguments.split(' '));
+    let lacks_arguments = Cli::try_parse_from(words).is_err_and(|error| {
+        matches!(
+            error.kind(),
+            ErrorKind::MissingRequiredArgument
+                | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+        )
+    });
+    !lacks_arguments && !arguments.starts_with("init") && !arguments.starts_with("certs")
 }
 
 #[cfg(test)]
@@ -67,6 +89,21 @@ mod tests {
             ),
             "`raft-cli check --endpoints a:1 --tls-dir 'my certs'`, `raft-kv log`, \
              `raft-cli --endpoints b:1 status --tls-dir 'my certs'`."
+        );
+    }
+
+    #[test]
+    fn mere_names_and_commands_without_a_cluster_get_no_options() {
+        let mut options = ClusterOptions::default();
+        options.push("--endpoints", "a:1");
+
+        for command in ["member add", "user token", "user", "init", "certs renew"] {
+            let advice = format!("use `raft-cli {command}`");
+            assert_eq!(options.add_to_commands_in(&advice), advice);
+        }
+        assert_eq!(
+            options.add_to_commands_in("`raft-cli member add 4 HOST:PORT`"),
+            "`raft-cli member add 4 HOST:PORT --endpoints a:1`"
         );
     }
 }

@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 use super::{Exit, Failure};
 use crate::output::{DisplayKey, kv_json_without_value};
 
+/// Where the package keeps the certificates of the node and of its backup job.
+const SERVICE_FILES: &str = "/etc/raft-kv/";
+
 /// The hint for a client that a node cannot authenticate.
 pub(super) const AUTHENTICATION_HINT: &str = "use --tls-dir with the certificate of a user, or add --token-file with a token that is not expired or revoked; an admin can create both. A certificate with only a common name needs nodes with --common-name-users";
 
@@ -70,12 +73,15 @@ impl Failure {
 impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Failure {
         let failure = Failure::usage(error.to_string());
-        if matches!(error, ConnectError::TlsPermission(_)) {
-            failure.hint(
+        match error {
+            // A service could no longer read files that another user has taken.
+            ConnectError::TlsPermission(text) if text.contains(SERVICE_FILES) => {
+                failure.hint("the files belong to the service; use sudo")
+            }
+            ConnectError::TlsPermission(_) => failure.hint(
                 "the files belong to another user; use sudo, or give them to this user with `chown -R`",
-            )
-        } else {
-            failure
+            ),
+            _ => failure,
         }
     }
 }
@@ -256,9 +262,11 @@ mod tests {
     }
 
     #[test]
-    fn hint_for_an_unreadable_tls_key_suggests_chown() {
-        let denied = "tls.key: Permission denied (os error 13)";
-        let failure = Failure::from(ConnectError::TlsPermission(denied.into()));
-        assert!(failure.hint.unwrap().contains("chown"));
+    fn hint_for_an_unreadable_tls_key_suggests_chown_unless_a_service_needs_it() {
+        for (dir, suggests_chown) in [("web", true), ("/etc/raft-kv/tls", false)] {
+            let denied = format!("{dir}/tls.key: Permission denied (os error 13)");
+            let hint = Failure::from(ConnectError::TlsPermission(denied)).hint;
+            assert_eq!(hint.unwrap().contains("chown"), suggests_chown, "{dir}");
+        }
     }
 }

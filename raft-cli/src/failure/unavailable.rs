@@ -191,7 +191,7 @@ pub(crate) fn no_response_hint<'a>(
     } else if is_connecting {
         "no node answered in time; check --endpoints (or RAFT_ENDPOINTS), or use a longer --timeout"
     } else {
-        "check that the cluster is running there, or choose other addresses with --endpoints or RAFT_ENDPOINTS"
+        "check that the cluster is running there, or choose other addresses with --endpoints or RAFT_ENDPOINTS; after `raft-cli init`, give --tls-dir certs/admin instead"
     }
 }
 
