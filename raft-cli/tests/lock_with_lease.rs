@@ -51,6 +51,7 @@ fn a_lock_with_a_lease_outlives_the_process_and_acquire_and_release_are_idempote
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_its_lease() {
     let env = TestEnv::new(1);
     cli(
@@ -62,7 +63,8 @@ fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_its_lease() {
     let lock = format!("lock job --lease {lease}");
 
     cli(&env, &format!("{lock} --try")).assert_fails_with(4);
-    cli(&env, &format!("{lock} --wait 100ms")).assert_fails_with(5);
+    // Without a response within the wait, the status would say that the cluster is unavailable.
+    cli(&env, &format!("{lock} --wait 5s")).assert_fails_with(5);
     assert_eq!(queue_length(&env), "1");
 
     let mut waiter = Process::start(&mut env.cli_command(&split_words(&lock))).unwrap();
