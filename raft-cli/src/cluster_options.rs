@@ -3,11 +3,26 @@
 
 use std::ffi::OsStr;
 
-use clap::Parser;
-use clap::error::ErrorKind;
 use raft_kv_command_line::quoting::quote_option;
 
-use crate::command_line::Cli;
+/// Advice mentions these commands without their arguments. With options, they would look complete.
+const MERE_NAMES: [&str; 15] = [
+    "compact",
+    "elect",
+    "lock",
+    "member add",
+    "member remove",
+    "member update",
+    "role allow",
+    "snapshot verify",
+    "user",
+    "user add",
+    "user allow",
+    "user limit",
+    "user remove",
+    "user token",
+    "watch",
+];
 
 /// The global options that select the cluster and the user. Each element is the name of an option,
 /// and the option with its quoted value.
@@ -59,18 +74,9 @@ impl ClusterOptions {
     }
 }
 
-/// False for a command that needs no cluster, and for the mere name of a command, which would look
-/// complete with options.
 fn takes_cluster_options(arguments: &str) -> bool {
-    let words = ["raft-cli"].into_iter().chain(arguments.split(' '));
-    let lacks_arguments = Cli::try_parse_from(words).is_err_and(|error| {
-        matches!(
-            error.kind(),
-            ErrorKind::MissingRequiredArgument
-                | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
-        )
-    });
-    !lacks_arguments && !arguments.starts_with("init") && !arguments.starts_with("certs")
+    let needs_no_cluster = matches!(arguments.split(' ').next(), Some("init" | "certs"));
+    !needs_no_cluster && !MERE_NAMES.contains(&arguments)
 }
 
 #[cfg(test)]
