@@ -29,6 +29,7 @@ fn invalid_flags_cause_exit_status_2() {
     for (flags, expected_text) in [
         ("run", "run"),
         ("serve --id 1", "missing: --data-dir or RAFT_KV_DATA_DIR"),
+        ("serve --id 1 --data-dir .", "hint: to restart a node"),
         ("serve --id x", "--id"),
         ("GOOD --unheard-of", "--unheard-of"),
         ("GOOD --heartbeat 400ms", "raise the election timeout"),

@@ -32,6 +32,11 @@ impl BackupDirectory {
         };
 
         let new_file = path.join(backup_name(OffsetDateTime::now_utc()));
+        if new_file.exists() {
+            let message = format!("{} was saved in this second", new_file.display());
+            return Err(Failure::usage(message).hint("run the command again"));
+        }
+
         let mut older_backups = Vec::new();
         let mut partial_files = Vec::new();
         for entry in fs::read_dir(path).map_err(unreadable)? {

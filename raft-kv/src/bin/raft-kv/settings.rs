@@ -236,14 +236,16 @@ fn missing_options_failure(flags: &ServeFlags) -> Failure {
         missing.push("--cluster or RAFT_KV_CLUSTER, the members of a new cluster (or --listen, if the node joins one or has been in one)");
     }
 
-    // The hint is an example command line that works on a single machine.
-    let example = if flags.join {
+    // The examples work on a single machine, but would leave existing data behind.
+    let hint = if flags.data_dir.as_ref().is_some_and(|dir| dir.exists()) {
+        "to restart a node, repeat the options of its first start, or give its --id and --listen HOST:PORT"
+    } else if flags.join {
         "raft-kv serve --id 4 --data-dir data/4 --join --listen 127.0.0.1:7104"
     } else {
         "raft-kv serve --id 1 --data-dir data/1 --cluster 1=127.0.0.1:7101"
     };
     Failure {
-        hint: Some(example.into()),
+        hint: Some(hint.into()),
         ..Failure::new(EXIT_USAGE, format!("missing: {}", missing.join("; ")))
     }
 }
