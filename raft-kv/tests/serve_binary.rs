@@ -29,7 +29,6 @@ fn invalid_flags_cause_exit_status_2() {
     for (flags, expected_text) in [
         ("run", "run"),
         ("serve --id 1", "missing: --data-dir or RAFT_KV_DATA_DIR"),
-        ("serve --id 1 --data-dir .", "hint: to restart a node"),
         ("serve --id x", "--id"),
         ("GOOD --unheard-of", "--unheard-of"),
         ("GOOD --heartbeat 400ms", "raise the election timeout"),
@@ -238,6 +237,17 @@ fn the_data_directory_becomes_private() {
         .wait_for_log_line("all users could open the data directory");
     let mode = fs::metadata(&dir).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
+}
+
+/// A pasted example would start an empty store in another directory.
+#[test]
+fn a_restart_without_an_address_gets_no_example_of_a_new_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().to_str().unwrap();
+
+    let output = run(&["serve", "--id", "1", "--data-dir", dir]);
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(message.contains("hint: to restart a node"), "{message}");
 }
 
 /// Root often creates the files of a service that runs as another user.
