@@ -215,6 +215,33 @@ fn snapshot_save_with_keep_spares_the_last_backup_of_another_cluster() {
 }
 
 #[test]
+fn snapshot_save_with_keep_does_not_replace_a_backup_of_the_same_second() {
+    with_real_node(|home, cli| {
+        let dir = home.join("backups");
+        std::fs::create_dir(&dir).unwrap();
+        // The command starts in one of these seconds.
+        let start = time::OffsetDateTime::now_utc();
+        let backups = (0..600).map(|seconds| {
+            let now = start + time::Duration::seconds(seconds);
+            let date = now.date().to_string().replace('-', "");
+            let (hour, minute, second) = now.to_hms();
+            let name = format!("raft-kv-{date}T{hour:02}{minute:02}{second:02}Z.snap");
+            dir.join(name)
+        });
+        for backup in backups.clone() {
+            std::fs::write(backup, "earlier").unwrap();
+        }
+
+        run_with_input(cli(&["snapshot", "save", "--keep=1"]).arg(&dir), "")
+            .assert_exit_code(2)
+            .assert_stderr_has("was saved in this second");
+        for backup in backups {
+            assert_eq!(std::fs::read_to_string(backup).unwrap(), "earlier");
+        }
+    });
+}
+
+#[test]
 fn snapshot_save_to_stdout_writes_only_the_backup() {
     with_real_node(|home, cli| {
         let file = home.join("backup.snap");

@@ -64,14 +64,18 @@ impl BackupDirectory {
         let newest_first = self.older_backups.iter().chain([&self.new_file]).rev();
         let mut clusters = BTreeSet::new();
         for (newer_count, backup) in newest_first.enumerate() {
-            let is_surplus = newer_count >= count.get();
-            match read_cluster_id(backup) {
-                Ok(cluster) if clusters.insert(cluster) && is_surplus => print_note(format_args!(
+            let cluster = read_cluster_id(backup).ok();
+            let is_last_of_cluster = clusters.insert(cluster);
+            if newer_count < count.get() {
+                continue;
+            }
+
+            match cluster {
+                Some(cluster) if is_last_of_cluster => print_note(format_args!(
                     "kept {}, the last backup of the earlier cluster {cluster}; delete it if you no longer need it",
                     backup.display()
                 )),
-                _ if is_surplus => delete(backup)?,
-                _ => {}
+                _ => delete(backup)?,
             }
         }
         self.partial_files.iter().try_for_each(|file| delete(file))
