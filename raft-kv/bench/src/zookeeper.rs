@@ -37,10 +37,13 @@ pub(crate) fn prepare_node(
     servers: &[String],
 ) -> Result<Vec<String>> {
     let (host, port) = endpoint.rsplit_once(':').context("it has no port")?;
+    // ZooKeeper 3.8.0 can stall until its next request, and waiting contenders send only pings. The
+    // short session timeout makes them ping every two seconds.
     let mut config = format!(
         "tickTime=2000\n\
          initLimit=10\n\
          syncLimit=5\n\
+         maxSessionTimeout=6000\n\
          dataDir={}\n\
          clientPortAddress={host}\n\
          clientPort={port}\n\

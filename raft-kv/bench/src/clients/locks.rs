@@ -89,7 +89,7 @@ async fn take_turns(run: &Run, loads: [Contention; 2], table: &mut Table) -> Res
         let mut cluster = Cluster::start(run, side, 3, 0).await?;
         if !run.has_distance() {
             let mut warm_up = run.clone();
-            warm_up.warm_up = FIRST_WARM_UP;
+            warm_up.time = FIRST_WARM_UP;
             through_go_client(&warm_up, &mut cluster, side, NEAR[0]).await?;
         }
         clusters.insert(side, cluster);
