@@ -135,13 +135,18 @@ impl GlobalOptions {
         Ok(())
     }
 
+    /// Whether the endpoints are those of the local demo, which raft-cli tries by itself.
+    pub(crate) fn has_default_endpoints(&self) -> bool {
+        self.endpoints.join(",") == endpoints::DEFAULT
+            && std::env::var_os("RAFT_ENDPOINTS").is_none()
+    }
+
     /// Returns the connection options for suggested commands. Includes options from environment
     /// variables, because a variable may have been set for only one command.
     fn cluster_options(&self) -> ClusterOptions {
         let mut options = ClusterOptions::default();
-        let endpoints = self.endpoints.join(",");
-        if endpoints != endpoints::DEFAULT || std::env::var_os("RAFT_ENDPOINTS").is_some() {
-            options.push("--endpoints", endpoints);
+        if !self.has_default_endpoints() {
+            options.push("--endpoints", self.endpoints.join(","));
         }
         if let Some(dir) = &self.tls_dir {
             options.push("--tls-dir", dir);

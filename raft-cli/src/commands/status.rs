@@ -60,7 +60,7 @@ pub(crate) struct StatusArgs {
 pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome {
     loop {
         let started = Instant::now();
-        let overview = if args.watch {
+        let mut overview = if args.watch {
             // Each refresh has its own time limit. The next one asks a slow node again.
             context.restart_deadline();
             let deadline = context.deadline.min(started + context.status_timeout());
@@ -68,6 +68,9 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         } else {
             fetch_overview_until(context, context.deadline).await
         };
+        if context.global.has_default_endpoints() {
+            drop_unused_endpoints(&mut overview);
+        }
 
         let output = &mut context.output;
         if output.is_json() {
@@ -100,6 +103,17 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
             return Err(Failure::unavailable(&cause.into()).without_json_error());
         }
         sleep_until(started + REFRESH_INTERVAL).await;
+    }
+}
+
+/// Drops the unreachable endpoints that belong to no member, if the members are known. Otherwise,
+/// a single node on the first default endpoint would look like a cluster without a quorum.
+fn drop_unused_endpoints(overview: &mut Overview) {
+    let is_member = |member: &Member| member.membership_entry.is_some();
+    if overview.members.iter().any(is_member) {
+        overview.members.retain(|member| {
+            is_member(member) || !matches!(member.status, Err(EndpointState::Unreachable(_)))
+        });
     }
 }
 
@@ -366,6 +380,20 @@ mod tests {
         assert_eq!(value["members"][1]["error"], json!(error));
         assert_eq!(value["members"][1]["answers_leader"], json!(true));
         assert_eq!(value["members"][2]["id"], Value::Null);
+    }
+
+    #[test]
+    fn unreachable_endpoint_is_dropped_only_if_it_is_known_to_be_no_member() {
+        let kept_addresses = |mut overview: Overview| {
+            drop_unused_endpoints(&mut overview);
+            let members = overview.members.into_iter();
+            members.map(|member| member.address).collect::<Vec<_>>()
+        };
+        assert_eq!(kept_addresses(example_overview()), ["n1:1", "n2:1"]);
+
+        let mut without_members = example_overview();
+        without_members.members.drain(..2);
+        assert_eq!(kept_addresses(without_members), ["x:1"]);
     }
 
     #[test]
