@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use raft_core::repair;
+use raft_core::{Membership, repair};
+use raft_node_replica::type_conversions::member_address;
 
 use crate::app::App;
 use crate::node::host::COMMAND_BYTES_MAX;
@@ -15,6 +16,57 @@ use crate::world::{Checked, World};
 const ALL_NODES_CATCH_UP: &str = "L3 all nodes catch up";
 
 impl<A: App> World<A> {
+    /// Checks L3 for all of these nodes that are not [stranded](Self::is_stranded). Stops the
+    /// stranded ones, which an operator has to replace, and returns them.
+    pub(crate) fn catch_up_or_stop_stranded(
+        &mut self,
+        wait_timeout: Duration,
+        hosts: &[usize],
+    ) -> Checked<Vec<usize>> {
+        let violation = match self.wait_for_catch_up(wait_timeout, hosts) {
+            Err(violation) if violation.invariant == ALL_NODES_CATCH_UP => violation,
+            result => return result.map(|()| Vec::new()),
+        };
+
+        let is_stranded = |host: &usize| self.is_stranded(*host, hosts);
+        let (stranded, others): (Vec<_>, Vec<_>) = hosts.iter().copied().partition(is_stranded);
+        if stranded.is_empty() || !self.have_caught_up(&others) {
+            return Err(violation);
+        }
+
+        for &host in &stranded {
+            self.hosts[host].is_abandoned = true;
+            self.kill_process(host, "stopped for good");
+        }
+        Ok(stranded)
+    }
+
+    /// Returns whether a node has missed the move of a member, and knows no member that still runs.
+    /// It must ignore the others, because they look just like a cluster of copies.
+    fn is_stranded(&self, host: usize, running_hosts: &[usize]) -> bool {
+        let leader = self.leader(running_hosts);
+        let current = leader.and_then(|leader| self.membership_at(leader));
+        let (Some(known), Some(current)) = (self.membership_at(host), current) else {
+            return false;
+        };
+
+        let address_in = |membership: &Membership, member| {
+            let (_, context) = membership.members().find(|(other, _)| *other == member)?;
+            member_address(context)
+        };
+        let runs = |member| {
+            let mut running = running_hosts.iter();
+            running.any(|&host| self.hosts[host].member == Some(member))
+        };
+
+        let members = known.members().map(|(member, _)| member);
+        let others = members
+            .filter(|&member| Some(member) != self.hosts[host].member && current.contains(member));
+        let has_moved = |member| address_in(&known, member) != address_in(&current, member);
+        let others: Vec<_> = others.collect();
+        others.iter().copied().any(has_moved) && !others.iter().copied().any(runs)
+    }
+
     /// Checks L3. Runs until these nodes have caught up.
     ///
     /// Each block of the longest snapshot transfer extends the timeout by the most that a block can

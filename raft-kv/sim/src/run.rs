@@ -212,7 +212,7 @@ impl<A: App> World<A> {
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up. Returns the nodes that still have their data.
     fn recover(&mut self) -> Checked<Vec<usize>> {
-        let (intact_hosts, running_hosts) = self.end_faults()?;
+        let (mut intact_hosts, running_hosts) = self.end_faults()?;
         let timeout = self.setup.tuning.election_timeout;
 
         self.wait_for(
@@ -249,7 +249,8 @@ impl<A: App> World<A> {
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
         let wait_timeout = timeout * 20 + self.time_for_backlog(&running_hosts);
-        self.wait_for_catch_up(wait_timeout, &running_hosts)?;
+        let stranded_hosts = self.catch_up_or_stop_stranded(wait_timeout, &running_hosts)?;
+        intact_hosts.retain(|host| !stranded_hosts.contains(host));
 
         // The last membership change may complete only now, and change the leader.
         let elections = if self.setup.changes_members() {

@@ -54,6 +54,14 @@ fn regression_seeds_of_orchestrated_runs_have_no_violations() {
     }
 }
 
+/// Node 2 knows only node 3, which moves and then loses its disk. L3 expected node 2 to follow
+/// members that it cannot tell from copies.
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn stranded_node_is_no_violation() {
+    assert_no_violation(&run_kv(&Setup::draw(298_376_951), false));
+}
+
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn runs_without_faults_have_no_violations() {
