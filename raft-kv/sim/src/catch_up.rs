@@ -226,7 +226,7 @@ mod tests {
         let begun = world.now();
         world.hosts[FOLLOWER].stalled_until = begun + MINUTE;
 
-        let result = world.wait_for_catch_up(TIMEOUT, &HOSTS);
+        let result = world.catch_up_or_stop_stranded(TIMEOUT, &HOSTS);
 
         assert_eq!(result.unwrap_err().invariant, ALL_NODES_CATCH_UP);
         let waited = world.now().saturating_sub(begun);

@@ -9,8 +9,8 @@
 //!   (`membership_announcer.rs`)
 //! - every node, after it was removed itself: it waits to be added again, like a node that joins
 //! - every node, after some time without a leader. All members that it knows may be gone, and a
-//!   node that it knows as removed may have been added again. So no node is ignored for good, and
-//!   a cluster is live wherever Raft is.
+//!   node that it knows as removed may have been added again. So no node is ignored for good,
+//!   unless it looks like a copy ([`accepts_unverified_announcement`]).
 //!
 //! A leader that was removed leads until it has transferred its leadership. Until then, the others
 //! do not learn that its removal is committed, so they still listen to it.
