@@ -8,8 +8,10 @@ use raft_log::advanced::SUPERBLOCK;
 use raft_log_sim::records;
 use raft_node_disk::{MemoryFiles, load, members_file};
 use raft_node_machine::wire::cluster_id;
-use raft_node_replica::MemoryBackend;
 use raft_node_replica::bootstrap::{BootstrapMessage, Formed};
+use raft_node_replica::fetch_objects::Object;
+use raft_node_replica::wire::{BlockId, FetchMessage, FetchRequest, FetchRequestId};
+use raft_node_replica::{Action, MemoryBackend, PeerMessage};
 
 use crate::replica_harness::{CommandRecorder, ELECTION_TICKS, World, dir, log_options};
 
@@ -408,4 +410,30 @@ fn repair_reads_voters_from_the_members_file_if_their_entries_are_corrupt() {
     let repaired = loaded.unwrap().0.raft_state.unwrap();
     assert!(repaired.has_one_voter(), "the log has a later membership");
     assert_eq!(repaired.hard_state.claim, Some(status.last));
+}
+
+/// The member has lost its log, and may not know the leader, which alone repairs it now.
+#[test]
+fn follower_announces_the_membership_to_a_member_that_asks_for_its_inventory() {
+    let (mut world, leader) = cluster_with_leader(3);
+    let follower = 1 + leader % 3;
+    let corrupt = world.replica(1 + follower % 3).identity().member;
+    let request = FetchRequest {
+        id: FetchRequestId { boot: 1, number: 1 },
+        object: Object::Inventory { node: follower }.name(),
+        blocks: vec![BlockId { major: 0, minor: 0 }],
+        bytes_max: 1000,
+    };
+
+    let replica = world.replica_mut(follower);
+    replica.receive_message(corrupt, PeerMessage::Fetch(FetchMessage::Request(request)));
+
+    let membership = replica.status().unwrap().membership;
+    match replica.next_action() {
+        Some(Action::Send {
+            to,
+            message: PeerMessage::Bootstrap(BootstrapMessage::Formed(formed)),
+        }) => assert_eq!((to, formed.current_membership), (corrupt.node, membership)),
+        other => panic!("{other:?}"),
+    }
 }

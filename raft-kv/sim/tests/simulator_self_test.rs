@@ -41,11 +41,11 @@ fn assert_no_violation(report: &Report) {
 
 /// In the first run, a client stayed at a removed node that had rejected its requests to end
 /// watches. In the second, the check L1 counted a planned leadership transfer as an election
-/// without a cause.
+/// without a cause. In the third, a node that had lost its log never learned the leader's address.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn regression_seeds_of_orchestrated_runs_have_no_violations() {
-    for seed in [734_842_170, 734_842_196] {
+    for seed in [734_842_170, 734_842_196, 376_387_387] {
         let setup = Setup {
             is_orchestrated: true,
             ..Setup::draw(seed)

@@ -6,7 +6,7 @@
 //! membership, with all addresses, to every member that it does not hear from. A member without a
 //! leader announces it to all others: it may be the only node that can win, and need the vote of
 //! one that does not know it. If it was offline and its membership is old, the others respond with
-//! theirs. Every node announces the membership to a member that has lost its data.
+//! theirs. Every node announces the membership to a member that has lost its data or its log.
 //!
 //! A node that joins belongs to the first cluster whose leader announces a membership with this
 //! node in its present incarnation, and to no other from then on. The first job of its core makes
@@ -19,7 +19,9 @@ use super::local_node::ClusterPhase;
 use super::peer_addresses::{self, PeerAddresses};
 use super::{LocalNode, Outbox};
 use crate::bootstrap::{BootstrapMessage, Formed};
+use crate::fetch_objects::Object;
 use crate::unstarted_members::is_unstarted;
+use crate::wire::FetchRequest;
 use crate::{Action, CommittedMembers, PeerMessage, WorkerJob};
 
 /// The timer for periodic membership announcements.
@@ -152,6 +154,24 @@ pub(crate) fn respond_to_outdated_announcement(
         && formed.cluster == local.identity.cluster
         && formed.current_membership_at < status.membership_at
         && status.membership.contains(from)
+    {
+        announce_to(&status, std::iter::once(from.node), local, out);
+    }
+}
+
+/// Announces the membership to a member that begins a log repair although there is a leader.
+///
+/// This node leaves the repair to the leader, which the member may not know. And without its log,
+/// the member has no membership to announce, to which the others would respond.
+pub(crate) fn respond_to_log_repair(
+    from: MemberId,
+    request: &FetchRequest,
+    local: &LocalNode,
+    out: &mut impl Outbox,
+) {
+    if let Some(Object::Inventory { .. }) = Object::from_name(&request.object)
+        && let Some(status) = local.status()
+        && status.leader.is_some()
     {
         announce_to(&status, std::iter::once(from.node), local, out);
     }

@@ -6,6 +6,7 @@ use raft_core::MemberId;
 
 use super::Replica;
 use crate::components::Outbox;
+use crate::components::membership_announcer::respond_to_log_repair;
 use crate::fetch::{Download, Requester};
 use crate::wire::{FetchMessage, FetchRequest, FetchRequestId, FetchResponse};
 use crate::{Backend, DownloadPriority, PeerMessage};
@@ -22,6 +23,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             FetchMessage::Request(request)
                 if self.local.other_members().any(|member| member == from) =>
             {
+                respond_to_log_repair(from, &request, &self.local, &mut self.actions);
                 self.serve_fetch_request(from, request);
             }
             // Accept a response even from a node that was removed after the request. A download
