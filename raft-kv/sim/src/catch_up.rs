@@ -3,9 +3,10 @@
 //! The limits of some seeds let one entry, or one block of a snapshot, take a whole round trip. So
 //! a deadline has a fixed part, and a part that follows from the amount of data.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Membership, repair};
+use raft_core::repair;
 use raft_node_replica::type_conversions::member_address;
 
 use crate::app::App;
@@ -44,27 +45,31 @@ impl<A: App> World<A> {
     /// Returns whether a node has missed the move of a member, and knows no member that still runs.
     /// It must ignore the others, because they look just like a cluster of copies.
     fn is_stranded(&self, host: usize, running_hosts: &[usize]) -> bool {
-        let leader = self.leader(running_hosts);
-        let current = leader.and_then(|leader| self.membership_at(leader));
-        let (Some(known), Some(current)) = (self.membership_at(host), current) else {
+        let status_at = |host: usize| self.hosts[host].process.as_ref()?.replica.status();
+        let leader_status = self.leader(running_hosts).and_then(status_at);
+        let (Some(status), Some(leader_status)) = (status_at(host), leader_status) else {
             return false;
         };
 
-        let address_in = |membership: &Membership, member| {
-            let (_, context) = membership.members().find(|(other, _)| *other == member)?;
-            member_address(context)
-        };
-        let runs = |member| {
-            let mut running = running_hosts.iter();
-            running.any(|&host| self.hosts[host].member == Some(member))
-        };
+        // A node that has a leader, or knows of its removal, accepts new addresses.
+        if status.leader.is_some() || status.member_role.is_none() {
+            return false;
+        }
 
-        let members = known.members().map(|(member, _)| member);
-        let others = members
-            .filter(|&member| Some(member) != self.hosts[host].member && current.contains(member));
-        let has_moved = |member| address_in(&known, member) != address_in(&current, member);
-        let others: Vec<_> = others.collect();
-        others.iter().copied().any(has_moved) && !others.iter().copied().any(runs)
+        let current: BTreeMap<_, _> = leader_status.membership.members().collect();
+        let mut has_missed_move = false;
+        for (member, known_context) in status.membership.members() {
+            if member != status.identity.member
+                && let Some(context) = current.get(&member)
+            {
+                let runs_member = |host: &usize| self.hosts[*host].member == Some(member);
+                if running_hosts.iter().any(runs_member) {
+                    return false;
+                }
+                has_missed_move |= member_address(known_context) != member_address(context);
+            }
+        }
+        has_missed_move
     }
 
     /// Checks L3. Runs until these nodes have caught up.

@@ -262,7 +262,7 @@ impl<A: App> World<A> {
         (!machine.paused && !process.is_closing).then_some(process)
     }
 
-    pub(crate) fn membership_at(&self, host: usize) -> Option<Membership> {
+    pub(super) fn membership_at(&self, host: usize) -> Option<Membership> {
         let raft = self.responding_process(host)?.replica.raft();
         raft.map(Raft::membership).cloned()
     }
