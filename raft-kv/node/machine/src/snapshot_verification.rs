@@ -2,7 +2,8 @@
 //!
 //! Another thread reads the bytes while they are written, so only a few chunks are in memory.
 
-use std::io::{self, BufWriter, Cursor, Read, Write};
+use std::io::{self, Cursor, Read, Write};
+use std::mem;
 use std::panic::resume_unwind;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
@@ -70,7 +71,7 @@ pub fn read_while_writing<T: Send>(
         let thread = thread::Builder::new().name("read-back".into());
         let reading = thread.spawn_scoped(scope, move || read(&mut reader))?;
 
-        let written = Tee { out, sender }.write_snapshot(snapshot);
+        let written = Tee::new(out, sender).write_snapshot(snapshot);
         let read = reading.join();
 
         // Report the writer's error first, because it may have caused a panic of the reader.
@@ -82,38 +83,57 @@ pub fn read_while_writing<T: Send>(
 /// A chunk of a snapshot. `None` marks the end of a complete snapshot.
 type Chunk = Option<Vec<u8>>;
 
-/// A writer that also sends a copy of its bytes to the reading thread. It ignores a reader that has
-/// ended early, because that reader reports its own error.
+/// A buffered writer that hands each written chunk to the reading thread. It ignores a reader that
+/// has ended early, because that reader reports its own error.
 struct Tee<'a> {
     out: &'a mut dyn Write,
     sender: SyncSender<Chunk>,
+    /// The bytes that are not yet written to `out`.
+    chunk: Vec<u8>,
 }
 
-impl Tee<'_> {
-    fn write_snapshot(self, snapshot: StateSnapshot) -> io::Result<()> {
-        let mut buffered = BufWriter::with_capacity(CHUNK_BYTES_MAX, self);
-        let written = snapshot.write_to(&mut buffered);
-        // Take the `BufWriter` apart instead of dropping it, which would write again after an
-        // error.
-        let (mut tee, rest) = buffered.into_parts();
-        written?;
+impl<'a> Tee<'a> {
+    fn new(out: &'a mut dyn Write, sender: SyncSender<Chunk>) -> Self {
+        Self {
+            out,
+            sender,
+            chunk: Vec::new(),
+        }
+    }
 
-        tee.write_all(&rest.map_err(io::Error::other)?)?;
-        let _ = tee.sender.send(None);
+    fn write_snapshot(mut self, snapshot: StateSnapshot) -> io::Result<()> {
+        snapshot.write_to(&mut self)?;
+        self.write_chunk()?;
+        let _ = self.sender.send(None);
+        Ok(())
+    }
+
+    fn write_chunk(&mut self) -> io::Result<()> {
+        self.out.write_all(&self.chunk)?;
+        let _ = self.sender.send(Some(mem::take(&mut self.chunk)));
         Ok(())
     }
 }
 
 impl Write for Tee<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write_all(bytes)?;
-        for chunk in bytes.chunks(CHUNK_BYTES_MAX) {
-            let _ = self.sender.send(Some(chunk.to_vec()));
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            let free_bytes = CHUNK_BYTES_MAX - self.chunk.len();
+            let (taken, left) = rest.split_at(free_bytes.min(rest.len()));
+            self.chunk.reserve_exact(free_bytes);
+            self.chunk.extend_from_slice(taken);
+            rest = left;
+
+            if self.chunk.len() == CHUNK_BYTES_MAX {
+                self.write_chunk()?;
+            }
         }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        self.write_chunk()?;
         self.out.flush()
     }
 }

@@ -13,7 +13,11 @@ use super::{
 use crate::authorization::is_owner_name;
 use crate::item::{Item, ItemId, Metadata};
 
-/// The size of the read buffer, and the most memory that is allocated ahead for a length.
+/// The size of the buffers that collect small fields. The files have buffers of their own, so a
+/// larger one would only copy more values.
+const BUFFER_BYTES: usize = 8 << 10;
+
+/// The most memory that is allocated ahead for a length.
 const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// A flag in the length of an owner's name: the step of the item follows the name. Otherwise it is
@@ -31,7 +35,7 @@ pub(super) struct FieldReader<'a> {
 impl<'a> FieldReader<'a> {
     pub(super) fn new(from: &'a mut dyn Read) -> Self {
         Self {
-            from: BufReader::with_capacity(READ_CHUNK_BYTES, from),
+            from: BufReader::with_capacity(BUFFER_BYTES, from),
             position: StoreSnapshotPosition {
                 section: "head",
                 number: 0,
@@ -231,8 +235,6 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-const WRITE_BUFFER_BYTES: usize = 64 << 10;
-
 /// Writes the fields of a snapshot through a buffer. Unlike the standard library's `BufWriter`, it
 /// does not write again when it is dropped after an error.
 pub(super) struct FieldWriter<'a> {
@@ -245,7 +247,7 @@ pub(super) struct FieldWriter<'a> {
 impl<'a> FieldWriter<'a> {
     pub(super) fn new(to: &'a mut dyn Write) -> Self {
         Self {
-            buffer: Vec::with_capacity(WRITE_BUFFER_BYTES),
+            buffer: Vec::with_capacity(BUFFER_BYTES),
             to,
             offset: 0,
         }
@@ -257,11 +259,11 @@ impl<'a> FieldWriter<'a> {
 
     pub(super) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.offset += bytes.len();
-        if self.buffer.len() + bytes.len() > WRITE_BUFFER_BYTES {
+        if self.buffer.len() + bytes.len() > BUFFER_BYTES {
             self.to.write_all(&self.buffer)?;
             self.buffer.clear();
             // A field that is larger than the buffer is written directly, without a copy.
-            if bytes.len() > WRITE_BUFFER_BYTES {
+            if bytes.len() > BUFFER_BYTES {
                 return self.to.write_all(bytes);
             }
         }
