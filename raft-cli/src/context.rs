@@ -55,6 +55,10 @@ pub(crate) struct GlobalOptions {
     )]
     pub(crate) endpoints: Vec<String>,
 
+    /// Whether nothing has named the endpoints, so that raft-cli tries those of the demo.
+    #[arg(skip)]
+    pub(crate) has_default_endpoints: bool,
+
     /// Use TLS, with ca.crt, tls.crt and tls.key in this directory [default: on a server, its node's]
     #[arg(long, global = true, env = "RAFT_TLS_DIR", value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
@@ -117,6 +121,7 @@ impl GlobalOptions {
             Some(dir) => endpoints::read(dir)?,
             None => None,
         };
+        self.has_default_endpoints = listed.is_none();
         self.endpoints = listed.unwrap_or_else(|| endpoints::parse(endpoints::DEFAULT));
         Ok(())
     }
@@ -135,18 +140,13 @@ impl GlobalOptions {
         Ok(())
     }
 
-    /// Whether the endpoints are those of the local demo, which raft-cli tries by itself.
-    pub(crate) fn has_default_endpoints(&self) -> bool {
-        self.endpoints.join(",") == endpoints::DEFAULT
-            && std::env::var_os("RAFT_ENDPOINTS").is_none()
-    }
-
     /// Returns the connection options for suggested commands. Includes options from environment
     /// variables, because a variable may have been set for only one command.
     fn cluster_options(&self) -> ClusterOptions {
         let mut options = ClusterOptions::default();
-        if !self.has_default_endpoints() {
-            options.push("--endpoints", self.endpoints.join(","));
+        let endpoints = self.endpoints.join(",");
+        if endpoints != endpoints::DEFAULT || std::env::var_os("RAFT_ENDPOINTS").is_some() {
+            options.push("--endpoints", endpoints);
         }
         if let Some(dir) = &self.tls_dir {
             options.push("--tls-dir", dir);

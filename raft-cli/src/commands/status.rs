@@ -68,7 +68,7 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         } else {
             fetch_overview_until(context, context.deadline).await
         };
-        if context.global.has_default_endpoints() {
+        if context.global.has_default_endpoints {
             drop_unused_endpoints(&mut overview);
         }
 
