@@ -109,6 +109,10 @@ impl<'a> Tee<'a> {
     }
 
     fn write_chunk(&mut self) -> io::Result<()> {
+        if self.chunk.is_empty() {
+            return Ok(());
+        }
+
         self.out.write_all(&self.chunk)?;
         let _ = self.sender.send(Some(mem::take(&mut self.chunk)));
         Ok(())
