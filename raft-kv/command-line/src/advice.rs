@@ -65,7 +65,7 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             restore a backup"
             .into(),
         ProblemKind::Isolated => "they belong in --dial-override; if the members are down, \
-            start them; if they are gone for good and the cluster has a leader, replace this node; \
+            start them; if they are gone for good and another node leads, replace this node; \
             if the quorum is lost permanently, see docs/operations/recovery.md"
             .into(),
         ProblemKind::StandbyWiped => "start it with --join, and wait for --replace-after".into(),

@@ -3,14 +3,12 @@
 //! The limits of some seeds let one entry, or one block of a snapshot, take a whole round trip. So
 //! a deadline has a fixed part, and a part that follows from the amount of data.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::repair;
-use raft_node_replica::type_conversions::member_address;
 
 use crate::app::App;
-use crate::node::host::COMMAND_BYTES_MAX;
+use crate::node::host::{COMMAND_BYTES_MAX, host_at};
 use crate::run::POLL_INTERVAL;
 use crate::world::{Checked, World};
 
@@ -45,31 +43,33 @@ impl<A: App> World<A> {
     /// Returns whether a node has missed the move of a member, and knows no member that still runs.
     /// It must ignore the others, because they look just like a cluster of copies.
     fn is_stranded(&self, host: usize, running_hosts: &[usize]) -> bool {
-        let status_at = |host: usize| self.hosts[host].process.as_ref()?.replica.status();
-        let leader_status = self.leader(running_hosts).and_then(status_at);
-        let (Some(status), Some(leader_status)) = (status_at(host), leader_status) else {
+        let replica_at = |host: usize| Some(&self.hosts[host].process.as_ref()?.replica);
+        let leader = self.leader(running_hosts).and_then(replica_at);
+        let (Some(replica), Some(leader)) = (replica_at(host), leader) else {
+            return false;
+        };
+        let Some(status) = replica.status() else {
             return false;
         };
 
         // A node that has a leader, or knows of its removal, accepts new addresses.
-        if status.leader.is_some() || status.member_role.is_none() {
+        let me = status.identity.member;
+        let knows_of_removal = status.membership.contains(me) && status.member_role.is_none();
+        if status.leader.is_some() || knows_of_removal {
             return false;
         }
 
-        let current: BTreeMap<_, _> = leader_status.membership.members().collect();
-        let mut has_missed_move = false;
-        for (member, known_context) in status.membership.members() {
-            if member != status.identity.member
-                && let Some(context) = current.get(&member)
-            {
-                let runs_member = |host: &usize| self.hosts[*host].member == Some(member);
-                if running_hosts.iter().any(runs_member) {
-                    return false;
-                }
-                has_missed_move |= member_address(known_context) != member_address(context);
-            }
-        }
-        has_missed_move
+        let current = leader.member_addresses();
+        let mut known = replica.member_addresses();
+        known.retain(|node, _| *node != me.node && current.contains_key(node));
+
+        // Both addresses of a machine lead to it, so a member that has moved is still reached.
+        let is_running =
+            |address: &String| host_at(address).is_some_and(|other| running_hosts.contains(&other));
+        let has_missed_move = known
+            .iter()
+            .any(|(node, address)| current[node] != *address);
+        has_missed_move && !known.values().any(is_running)
     }
 
     /// Checks L3. Runs until these nodes have caught up.
