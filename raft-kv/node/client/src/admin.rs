@@ -19,6 +19,9 @@ use super::machine::{Extension, RequestOutcome, Submission};
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the client asks all nodes again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The time that must be left for another attempt. A rejection may have taken a millisecond, but the
+/// next attempt may have to commit, or wait for a busy leader.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
 /// Why an admin request failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -133,9 +136,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                             Err(EndpointState::Error(error @ RequestError::NotNow(_))) => {
                                 // Do not start an attempt that the deadline would interrupt: its
                                 // outcome would be unknown.
-                                let next_attempt_end =
-                                    Instant::now() + RETRY_DELAY + 2 * started.elapsed();
-                                if next_attempt_end >= deadline {
+                                if latest_end_of_retry(started) >= deadline {
                                     return Err(AdminError::Rejected(error));
                                 }
                                 // This node is the leader, so the next round asks it first.
@@ -262,4 +263,25 @@ fn denied_by_all<E: AppError>(reports: &[EndpointReport<E>]) -> Option<RequestEr
         }
     }
     denial
+}
+
+/// When to expect the end of the next attempt, after a rejected one that began at `started`.
+fn latest_end_of_retry(started: Instant) -> Instant {
+    Instant::now() + RETRY_DELAY + ATTEMPT_TIME_MIN.max(2 * started.elapsed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_gets_time_for_a_commit_even_after_a_quick_rejection() {
+        for (rejection_ms, retry_ms) in [(1, 550), (400, 850)] {
+            let started = Instant::now();
+            sleep(Duration::from_millis(rejection_ms)).await;
+
+            let retry = latest_end_of_retry(started) - Instant::now();
+            assert_eq!(retry, Duration::from_millis(retry_ms));
+        }
+    }
 }
