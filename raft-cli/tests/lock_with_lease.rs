@@ -76,6 +76,7 @@ fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_its_lease() {
 }
 
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_waiter_renews_its_lease() {
     let env = TestEnv::new(1);
     let first = format!("lock job --lease {}", grant_lease(&env, "1h"));

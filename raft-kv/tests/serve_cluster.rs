@@ -17,7 +17,7 @@ use xtask_testing::free_ports::{addresses, port};
 
 use crate::node_harness::{
     Nodes, SHORT_TIMEOUT, admin_rejection, client_of, is_healthy, long_timeout_options,
-    network_with_long_timeouts, stop, wait_until, with_timeout,
+    network_with_long_timeouts, stop, wait_until, with_stable_leader, with_timeout,
 };
 
 /// Polls the status of the node at `address` until the text of its problems satisfies `what`.
@@ -543,7 +543,7 @@ async fn a_cluster_with_all_new_addresses_continues_with_dial_overrides() {
     nodes.cluster = new.clone();
     let with_overrides = |mut config: ServerConfig| {
         config.node.dial_override = new.clone();
-        config
+        with_stable_leader(config)
     };
     nodes.start_all(with_overrides).await;
     // The client knows only one node, and finds the leader.

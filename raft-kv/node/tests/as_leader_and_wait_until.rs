@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use raft_node::testing::Cluster;
 use raft_node::{Exit, NodeError, NodeId, Replicated};
 use tokio::sync::mpsc;
 
-use crate::helpers::{CounterNode, SHORT_TIMEOUT, node_by_id, start_counter_cluster, with_timeout};
+use crate::helpers::{
+    CounterNode, SHORT_TIMEOUT, new_cluster, node_by_id, start_counter_cluster, with_timeout,
+};
 use job_queue::{Command, Queue, now_ms};
 
 #[tokio::test]
@@ -112,7 +113,7 @@ async fn the_change_stream_closes_when_the_node_stops() {
 
 #[tokio::test]
 async fn the_job_queue_continues_on_the_next_leader() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let queues = cluster.start_all(Replicated::<Queue>::start).await.unwrap();
     let (ran, mut runs) = mpsc::unbounded_channel();
     let run = async |job| ran.send(job).unwrap();

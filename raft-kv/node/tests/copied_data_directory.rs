@@ -1,17 +1,16 @@
 //! A copy of an application's data directory runs at another address. See
 //! `docs/reference/guarantees.md`.
 
-use raft_node::testing::Cluster;
 use raft_node::{NodeId, ProblemKind};
 use xtask_testing::directory_copy::DirectoryCopy;
 use xtask_testing::free_ports::port;
 
-use crate::helpers::{CounterNode, full_divergence_check, use_ports, wait_for_some};
+use crate::helpers::{CounterNode, full_divergence_check, new_cluster, use_ports, wait_for_some};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_copied_data_directory_gets_no_entries_until_the_member_is_moved_to_its_address() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     use_ports(&mut cluster);
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     nodes[0].apply(1).await.unwrap();

@@ -8,12 +8,13 @@ use raft_node::{ClusterView, NodeError, NodeId, ProblemKind, Replicated, State};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::helpers::{
-    full_divergence_check, wait_for_divergence_check_error, wait_for_some, with_timeout,
+    full_divergence_check, new_cluster, wait_for_divergence_check_error, wait_for_some,
+    with_timeout,
 };
 
 /// Three nodes that compare their states as often as they can.
 fn cluster() -> Cluster {
-    let mut cluster = Cluster::new(3).without_snapshots();
+    let mut cluster = new_cluster(3).without_snapshots();
     cluster.configure(|config| config.compare_interval = Duration::ZERO);
     cluster
 }
@@ -45,7 +46,7 @@ impl<const IS_ODD: bool> State for Queue<IS_ODD> {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_with_a_diverged_output_is_reported_and_steps_down() {
-    let mut cluster = Cluster::new(3).without_snapshots();
+    let mut cluster = new_cluster(3).without_snapshots();
     let nodes = cluster
         .start_all(Replicated::<Queue<false>>::start)
         .await

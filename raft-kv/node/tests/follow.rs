@@ -7,7 +7,9 @@ use raft_node::testing::Cluster;
 use raft_node::{ChangesEnd, NodeError, NodeId};
 use tokio::time::timeout;
 
-use crate::helpers::{CounterNode, WAIT_TIMEOUT, node_by_id, start_counter_cluster, with_timeout};
+use crate::helpers::{
+    CounterNode, WAIT_TIMEOUT, new_cluster, node_by_id, start_counter_cluster, with_timeout,
+};
 
 fn follower_of(leader: NodeId) -> NodeId {
     NodeId(leader.0 % 3 + 1)
@@ -16,7 +18,7 @@ fn follower_of(leader: NodeId) -> NodeId {
 #[tokio::test]
 async fn every_node_reports_every_command_of_a_burst() {
     const COMMANDS: u64 = 3000;
-    let mut cluster = Cluster::new(3).without_snapshots();
+    let mut cluster = new_cluster(3).without_snapshots();
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     let streams = join_all(nodes.iter().map(|node| node.follow(|_| ()))).await;
 
@@ -36,7 +38,7 @@ async fn every_node_reports_every_command_of_a_burst() {
 #[tokio::test]
 async fn follow_waits_through_an_outage_unless_the_handle_has_a_timeout() {
     let request_timeout = Duration::from_millis(100);
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     cluster.configure(|config| config.request_timeout = request_timeout);
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     let follower = follower_of(cluster.leader().await.unwrap());

@@ -52,14 +52,19 @@ impl State for Counter {
 
 pub(crate) type CounterNode = Replicated<Counter>;
 
-/// A running cluster of counters.
-pub(crate) async fn start_counter_cluster(size: u64) -> (Cluster, Vec<CounterNode>) {
+/// A cluster whose nodes do not run yet, and whose requests outlast the stalls of a busy machine.
+pub(crate) fn new_cluster(size: u64) -> Cluster {
     // The nodes of all tests share the limits of this process.
     xtask_process::raise_soft_limits();
 
     let mut cluster = Cluster::new(size);
-    // These tests send bursts, and must pass on a busy machine.
     cluster.configure(|config| config.request_timeout = WAIT_TIMEOUT);
+    cluster
+}
+
+/// A running cluster of counters.
+pub(crate) async fn start_counter_cluster(size: u64) -> (Cluster, Vec<CounterNode>) {
+    let mut cluster = new_cluster(size);
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     (cluster, nodes)
 }

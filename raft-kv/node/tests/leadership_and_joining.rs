@@ -8,8 +8,8 @@ use raft_node::{NodeError, NodeId};
 use xtask_testing::free_ports;
 
 use crate::helpers::{
-    CounterNode, SHORT_TIMEOUT, WAIT_TIMEOUT, node_by_id, start_counter_cluster, use_ports,
-    with_timeout,
+    CounterNode, SHORT_TIMEOUT, WAIT_TIMEOUT, new_cluster, node_by_id, start_counter_cluster,
+    use_ports, with_timeout,
 };
 
 #[tokio::test]
@@ -47,7 +47,7 @@ async fn new_leader_has_applied_all_acknowledged_commands() {
 #[ignore = "slow; use cargo xtask test"]
 async fn busy_leader_keeps_leading_until_the_election_timeout() {
     for has_ports in [true, false] {
-        let mut cluster = Cluster::new(3);
+        let mut cluster = new_cluster(3);
         cluster.configure(|config| config.election_timeout = Duration::from_secs(5));
         if has_ports {
             use_ports(&mut cluster);
@@ -110,7 +110,7 @@ async fn start_and_add_itself(
 
 #[tokio::test]
 async fn new_node_adds_itself_without_authentication() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     use_ports(&mut cluster);
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     nodes[0].timeout(WAIT_TIMEOUT).apply(7).await.unwrap();

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use raft_node::testing::Cluster;
 use raft_node::{Exit, NodeConfig, NodeError, NodeId, Term};
 
-use crate::helpers::{CounterNode, node_by_id, start_counter_cluster, wait_for_some, with_timeout};
+use crate::helpers::{
+    CounterNode, new_cluster, node_by_id, start_counter_cluster, wait_for_some, with_timeout,
+};
 
 #[tokio::test]
 async fn a_stopping_node_finishes_open_commands_and_rejects_new_ones() {
@@ -142,7 +143,7 @@ fn a_node_exits_when_its_tokio_runtime_shuts_down() {
 
 #[tokio::test]
 async fn a_node_starts_and_serves_local_reads_without_a_quorum() {
-    let mut cluster = Cluster::new(3).without_snapshots();
+    let mut cluster = new_cluster(3).without_snapshots();
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     nodes[0].apply(7).await.unwrap();
     nodes[0].ready().await.unwrap();
@@ -220,7 +221,7 @@ async fn extreme_config_values_are_rejected_or_give_a_working_node() {
 
     for set in settings {
         for extreme in [0, u64::MAX] {
-            let mut cluster = Cluster::new(1);
+            let mut cluster = new_cluster(1);
             set(cluster.config_mut(1), extreme);
             let started = cluster.start(1, CounterNode::start).await;
             assert_eq!(started.is_ok(), cluster.config(1).validate().is_ok());

@@ -1,13 +1,11 @@
 //! All nodes of an application move to new addresses at once, as `GUIDE.md` describes.
 
-use raft_node::testing::Cluster;
-
-use crate::helpers::{CounterNode, use_ports};
+use crate::helpers::{CounterNode, new_cluster, use_ports};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_moved_cluster_starts_with_dial_overrides_and_updates_its_membership() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     use_ports(&mut cluster);
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     nodes[0].apply(1).await.unwrap();

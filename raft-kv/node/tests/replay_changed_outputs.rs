@@ -8,7 +8,7 @@ use raft_node::testing::{Cluster, ClusterError};
 use raft_node::{ProblemKind, Replicated, StartError, State};
 use serde::{Deserialize, Serialize};
 
-use crate::helpers::{node_by_id, wait_for_some, with_timeout};
+use crate::helpers::{new_cluster, node_by_id, wait_for_some, with_timeout};
 
 /// A balance. With `IS_FIXED`, it rejects overdrafts.
 #[derive(Default, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ type FixedNode<const VERSION: u16> = Replicated<Account<VERSION, true>>;
 
 /// A cluster that has acknowledged an overdraft.
 async fn overdrawn_cluster(size: u64) -> (Cluster, Vec<OldNode>) {
-    let mut cluster = Cluster::new(size).without_snapshots();
+    let mut cluster = new_cluster(size).without_snapshots();
     let nodes = cluster.start_all(OldNode::start).await.unwrap();
     nodes[0].apply(100).await.unwrap();
     nodes[0].apply(-130).await.unwrap();
@@ -84,7 +84,7 @@ async fn all_nodes_can_downgrade_after_their_upgrade_was_rejected() {
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
 async fn a_majority_detects_a_changed_output_of_the_last_command_before_a_shutdown() {
-    let mut cluster = Cluster::new(3).without_snapshots();
+    let mut cluster = new_cluster(3).without_snapshots();
     let nodes = cluster.start_all(OldNode::start).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     node_by_id(&nodes, leader).apply(-30).await.unwrap();
@@ -104,7 +104,7 @@ async fn a_majority_detects_a_changed_output_of_the_last_command_before_a_shutdo
 #[tokio::test]
 async fn a_changed_output_of_the_first_entry_after_a_snapshot_is_detected() {
     const SNAPSHOT: u64 = 67;
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     cluster.configure(|config| config.snapshot_every = SNAPSHOT);
     let old = cluster.start(1, OldNode::start).await.unwrap();
     while old.status().await.unwrap().applied < SNAPSHOT {
@@ -138,7 +138,7 @@ async fn a_changed_output_of_the_last_command_is_detected_after_a_kill() {
 
     // The outputs reach the file a moment after their commands.
     wait_for_some(async || {
-        let mut killed = Cluster::new(1);
+        let mut killed = new_cluster(1);
         copy_files(&cluster.config(1).data_dir, &killed.config(1).data_dir).ok()?;
         let started = killed.start(1, FixedNode::<1>::start).await;
         matches!(
@@ -165,7 +165,7 @@ impl State for Clock {
 
 #[tokio::test]
 async fn a_changed_output_in_the_same_build_reports_divergence_and_the_node_continues() {
-    let mut cluster = Cluster::new(1).without_snapshots();
+    let mut cluster = new_cluster(1).without_snapshots();
     let node = cluster.start(1, Replicated::<Clock>::start).await.unwrap();
     node.apply(()).await.unwrap();
 

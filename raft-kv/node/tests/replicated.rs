@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node::testing::{Cluster, ClusterError};
+use raft_node::testing::ClusterError;
 use raft_node::{
     Exit, Fatal, NodeConfig, NodeError, NodeId, NodeRole, Replicated, State, assert_convertible,
 };
@@ -19,7 +19,7 @@ use xtask_process::hermetic_command;
 use xtask_testing::free_ports::{addresses, port};
 
 use crate::helpers::{
-    SHORT_TIMEOUT, WAIT_TIMEOUT, node_by_id, use_ports, wait_for_some, with_timeout,
+    SHORT_TIMEOUT, WAIT_TIMEOUT, new_cluster, node_by_id, use_ports, wait_for_some, with_timeout,
 };
 
 /// The first version of a bank application. Version 2 can also transfer money.
@@ -131,7 +131,7 @@ mod v2 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn every_node_applies_commands_and_reads_them() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let mut balance = 0;
     for _ in 0..2 {
         let nodes = cluster
@@ -160,7 +160,7 @@ async fn a_multi_region_cluster_with_default_settings_serves_ten_thousand_tasks(
     network.delay(Duration::from_millis(150));
 
     let addresses = addresses(3);
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     cluster.configure(|config| {
         let id = config.id;
         *config = NodeConfig::new(id, &config.data_dir, addresses.clone());
@@ -194,7 +194,7 @@ async fn a_multi_region_cluster_with_default_settings_serves_ten_thousand_tasks(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn follow_streams_changes_until_the_node_stops() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = new_cluster(2);
     let mut nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
         .await
@@ -221,7 +221,7 @@ async fn follow_streams_changes_until_the_node_stops() {
 /// applied once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_survive_a_change_of_the_leader() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let mut nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
         .await
@@ -250,7 +250,7 @@ async fn commands_survive_a_change_of_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_in_a_read_does_not_stop_the_node() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
         .await
@@ -264,7 +264,7 @@ async fn a_panic_in_a_read_does_not_stop_the_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn new_commands_are_accepted_only_after_the_last_node_is_upgraded() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let mut old = cluster
         .start_all(Replicated::<v1::Bank>::start)
         .await
@@ -309,7 +309,7 @@ async fn new_commands_are_accepted_only_after_the_last_node_is_upgraded() {
 #[tokio::test]
 async fn an_upgrade_keeps_the_accounts() -> Result<(), Box<dyn std::error::Error>> {
     // The new application reads the old state from a snapshot, or else the old commands.
-    for mut cluster in [Cluster::new(3), Cluster::new(3).without_snapshots()] {
+    for mut cluster in [new_cluster(3), new_cluster(3).without_snapshots()] {
         let old = cluster.start_all(Replicated::<v1::Bank>::start).await?;
         old[0]
             .apply(v1::Command::Deposit {
@@ -384,7 +384,7 @@ impl<const CORRECT: bool> State for Quotient<CORRECT> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_panic_in_apply_stops_the_node_and_a_fixed_application_resumes() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let nodes = cluster
         .start_all(Replicated::<Quotient<false>>::start)
         .await
@@ -447,7 +447,7 @@ impl State for Nondeterministic {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_divergence_check_detects_a_nondeterministic_state() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let nodes = cluster
         .start_all(Replicated::<Nondeterministic>::start)
         .await
@@ -474,7 +474,7 @@ async fn wait_for_view<T: State>(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn members_are_added_moved_replaced_and_removed() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     use_ports(&mut cluster);
     let nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
@@ -567,7 +567,7 @@ async fn members_are_added_moved_replaced_and_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_is_restored_as_a_new_cluster() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let nodes = cluster
         .start_all(Replicated::<v1::Bank>::start)
         .await
@@ -579,7 +579,7 @@ async fn a_backup_is_restored_as_a_new_cluster() {
 
     assert_eq!(nodes[0].apply(v1::deposit(2)).await, Ok(9));
 
-    let mut other = Cluster::new(1);
+    let mut other = new_cluster(1);
     other.restore(backup).unwrap();
     let restored = other.start(1, Replicated::<v1::Bank>::start).await.unwrap();
     assert_eq!(restored.watch_cluster().borrow().members.len(), 1);
@@ -605,7 +605,7 @@ impl State for ByteList {
 #[ignore = "runs alone; use cargo xtask test"]
 async fn a_snapshot_of_the_largest_state_causes_no_election() {
     const CHUNKS: u64 = 64;
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     cluster.configure(|config| {
         config.snapshot_every = CHUNKS + 10;
         config.snapshot_tail = 1;

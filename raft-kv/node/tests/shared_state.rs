@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use futures_util::future::try_join_all;
-use raft_node::testing::Cluster;
 use raft_node::{
     ApplyError, Bytes, Encoded, LogId, NodeConfig, NodeHandle, StateMachine, StateSnapshot,
 };
 use raft_node_machine::AnyMachine;
 
+use crate::helpers::new_cluster;
 use example::Counter;
 
 async fn increment<M: StateMachine>(node: &NodeHandle<M>, times: u64) {
@@ -30,7 +30,7 @@ async fn the_shared_state_follows_commands_received_snapshots_and_restarts() {
         let counter = Counter::new(shared[config.id as usize - 1].clone());
         NodeHandle::start(config, counter)
     };
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let mut nodes = cluster.start_all(start).await.unwrap();
 
     cluster.isolate(3);
@@ -79,7 +79,7 @@ impl StateMachine for SharesLiveState {
 
 #[tokio::test]
 async fn an_empty_state_that_aliases_the_live_state_is_reported_without_data_loss() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let start = |config| NodeHandle::start(config, SharesLiveState::default());
     let node = cluster.start(1, start).await.unwrap();
 

@@ -1,10 +1,10 @@
 //! `raft_node::testing::Cluster` detects faulty state machines, and fails if it cannot check them.
 
-use raft_node::testing::{Cluster, ClusterError};
+use raft_node::testing::ClusterError;
 use raft_node::{OldState, Replicated, State, StateError};
 use serde::{Deserialize, Serialize};
 
-use crate::helpers::{CounterNode, start_counter_cluster};
+use crate::helpers::{CounterNode, new_cluster, start_counter_cluster};
 
 /// Later versions of the counter. Each converts only the one before it.
 #[derive(Default, Serialize, Deserialize)]
@@ -145,7 +145,7 @@ impl State for Unwritable {
 
 #[tokio::test]
 async fn cluster_check_detects_a_state_that_cannot_be_encoded() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let node = cluster.start(1, Replicated::<Unwritable>::start).await;
     node.unwrap().apply(()).await.unwrap();
 
@@ -175,7 +175,7 @@ impl State for RestoresAsZero {
 
 #[tokio::test]
 async fn cluster_check_detects_a_snapshot_that_restores_another_state() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let nodes = cluster.start_all(Replicated::<RestoresAsZero>::start).await;
     nodes.unwrap()[0].apply(()).await.unwrap();
 

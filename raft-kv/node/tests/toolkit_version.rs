@@ -4,14 +4,13 @@ use std::io;
 use std::path::PathBuf;
 
 use raft_core::LogId;
-use raft_node::testing::Cluster;
 use raft_node::{
     ApplyError, Bytes, Encoded, Machine, NodeConfig, NodeControl, NodeError, NodeHandle, Release,
     StartError, StateMachine, StateSnapshot, Summary,
 };
 use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
 
-use crate::helpers::{Counter, wait_for_some};
+use crate::helpers::{Counter, new_cluster, wait_for_some};
 
 const NEXT_TOOLKIT_VERSION: u8 = TOOLKIT_VERSION_MAX + 1;
 
@@ -44,7 +43,7 @@ pub(crate) async fn check_upgrade<Old, New, StartOld, StartNew>(
     StartNew: Future<Output = Result<New, StartError>>,
 {
     // Until the last node is upgraded, a node can return to the old release.
-    let mut cluster = Cluster::new(2);
+    let mut cluster = new_cluster(2);
     cluster.start(1, new).await.unwrap();
     cluster.start(2, old).await.unwrap();
     let first = cluster.restart(1, old).await.unwrap();

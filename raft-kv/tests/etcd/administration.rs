@@ -132,7 +132,8 @@ async fn members_are_added_before_their_nodes_run() {
     nodes.stop(3).await;
     wait_until(async || raw::overview(&client).await.voter_counts() == Some((3, 2))).await;
     let unhealthy = "etcdserver: unhealthy cluster";
-    assert_eq!(rejected("add", json!({ "peerURLs": url(2) })), unhealthy);
+    // A stall may cause an election, and so another error for a while.
+    wait_until(async || rejected("add", json!({ "peerURLs": url(2) })) == unhealthy).await;
     let with_short_timeout = etcd.http().with_header("Grpc-Timeout", "1S");
     let remove = || with_short_timeout.post("/v3/cluster/member/remove", r#"{"ID":2}"#);
     wait_until(async || block_in_place(remove).unwrap().text().contains(unhealthy)).await;

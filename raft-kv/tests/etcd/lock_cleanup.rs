@@ -325,6 +325,7 @@ async fn a_call_waits_for_as_long_as_its_client_renews_the_lease() {
 
 /// The follower writes the key of a free lock, but hears of it only after the lease has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_late_reply_does_not_return_a_lock_whose_lease_has_ended() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower() as u8;

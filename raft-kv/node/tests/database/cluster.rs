@@ -15,7 +15,7 @@ use redb::{ReadableDatabase, ReadableTable};
 
 use super::example::{COUNTS, FILE};
 use super::faulty_database::{Faults, FaultyDatabase};
-use crate::helpers::{WAIT_TIMEOUT, use_ports, wait_for_some, with_timeout};
+use crate::helpers::{new_cluster, use_ports, wait_for_some, with_timeout};
 
 pub(super) type Handle<const VERSION: u16 = 1> = DatabaseHandle<FaultyDatabase<VERSION>>;
 
@@ -30,15 +30,8 @@ pub(super) struct Cluster {
 impl Cluster {
     /// A cluster whose nodes do not run yet. They compact their logs often.
     pub(super) fn new(size: u64) -> Self {
-        // The nodes of all tests share the limits of this process.
-        xtask_process::raise_soft_limits();
-
-        let mut nodes = testing::Cluster::new(size);
-        // These tests block and restart databases, and must pass on a busy machine.
-        nodes.configure(|config| config.request_timeout = WAIT_TIMEOUT);
-
         Self {
-            nodes,
+            nodes: new_cluster(size),
             running: BTreeMap::new(),
             faults: (0..size).map(|_| Arc::default()).collect(),
             expected_count: 0,

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 
-use raft_node::testing::Cluster;
 use raft_node::{LogId, Machine, OldState, State, StateError, StateMachine, assert_convertible};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Node, Values, assert_fails, values};
+use crate::helpers::new_cluster;
 
 /// A map that keeps its insertion order, like the one in the crate indexmap.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +74,7 @@ fn restore<T: State>(mut snapshot: &[u8]) -> std::io::Result<()> {
 
 #[tokio::test]
 async fn a_node_rejects_reading_a_stored_hash_map_as_an_index_map() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let old = cluster
         .start(1, Node::<HashMap<u8, u8>>::start)
         .await

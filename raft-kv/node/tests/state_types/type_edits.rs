@@ -11,7 +11,7 @@ use raft_node::{LogId, Machine, NodeId, StateMachine, restore_checked};
 use super::compatibility_table::{New, Old, Row, rows};
 use super::sample_types::{DefaultZ, Point};
 use super::{Node, Values, assert_fails, values};
-use crate::helpers::with_timeout;
+use crate::helpers::{new_cluster, with_timeout};
 
 /// The number of concurrent test clusters. They mostly wait for timers and disks.
 const CLUSTERS_MAX: usize = 4;
@@ -75,7 +75,7 @@ fn each_type_edit_is_accepted_or_rejected_as_listed_in_commands_and_outputs() {
 #[ignore = "slow; use cargo xtask test"]
 async fn each_type_edit_is_accepted_or_rejected_as_listed_in_a_log_replay() {
     for_each_row(async |row| {
-        let mut cluster = Cluster::new(1).without_snapshots();
+        let mut cluster = new_cluster(1).without_snapshots();
         let node = cluster.start(1, Node::<Old>::start).await.unwrap();
         row.store(&node).await;
         cluster.stop_all().await;
@@ -89,7 +89,7 @@ async fn each_type_edit_is_accepted_or_rejected_as_listed_in_a_log_replay() {
 #[ignore = "slow; use cargo xtask test"]
 async fn each_type_edit_is_accepted_or_rejected_as_listed_in_a_snapshot() {
     for_each_row(async |row| {
-        let mut cluster = Cluster::new(1);
+        let mut cluster = new_cluster(1);
         let node = cluster.start(1, Node::<Old>::start).await.unwrap();
         row.store(&node).await;
         cluster.snapshot().await.unwrap();
@@ -104,13 +104,13 @@ async fn each_type_edit_is_accepted_or_rejected_as_listed_in_a_snapshot() {
 #[ignore = "slow; use cargo xtask test"]
 async fn each_type_edit_is_accepted_or_rejected_as_listed_in_a_backup() {
     for_each_row(async |row| {
-        let mut cluster = Cluster::new(1);
+        let mut cluster = new_cluster(1);
         let node = cluster.start(1, Node::<Old>::start).await.unwrap();
         row.store(&node).await;
         let backup = cluster.path().join("backup");
         node.backup(&backup).await.unwrap();
 
-        let mut restored = Cluster::new(1);
+        let mut restored = new_cluster(1);
         let machine = Machine::<Values<New>>::default();
         let checked = restore_checked(restored.config(1), &backup, machine);
         if let Err(why) = row.expected {
@@ -128,7 +128,7 @@ async fn each_type_edit_is_accepted_or_rejected_as_listed_in_a_backup() {
 #[ignore = "slow; use cargo xtask test"]
 async fn each_type_edit_is_accepted_or_rejected_as_listed_in_a_rolling_upgrade() {
     for_each_row(async |row| {
-        let mut cluster = Cluster::new(3).without_snapshots();
+        let mut cluster = new_cluster(3).without_snapshots();
         let old = cluster.start_all(Node::<Old>::start).await.unwrap();
         let new = cluster.restart(3, Node::<New>::start).await.unwrap();
         new.control()
@@ -163,7 +163,7 @@ const LOSES_Z: &str = "z`: this program does not keep this field";
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn an_old_leader_rejects_a_command_with_a_new_field() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let old = cluster.start_all(Node::<Point>::start).await.unwrap();
     let new = cluster.restart(3, Node::<DefaultZ>::start).await.unwrap();
     new.control()
@@ -179,7 +179,7 @@ async fn an_old_leader_rejects_a_command_with_a_new_field() {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn an_old_node_stops_instead_of_installing_a_snapshot_with_a_new_field() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let new = cluster.start_all(Node::<DefaultZ>::start).await.unwrap();
     cluster.stop(3).await;
     new[0].apply(WITH_Z).await.unwrap();
@@ -196,7 +196,7 @@ async fn an_old_node_stops_instead_of_installing_a_snapshot_with_a_new_field() {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn old_followers_stop_before_a_new_field_and_continue_after_their_upgrade() {
-    let mut cluster = Cluster::new(3).without_snapshots();
+    let mut cluster = new_cluster(3).without_snapshots();
     let old = cluster.start_all(Node::<Point>::start).await.unwrap();
     let new = cluster.restart(3, Node::<DefaultZ>::start).await.unwrap();
     new.control()

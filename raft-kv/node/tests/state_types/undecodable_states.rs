@@ -1,11 +1,11 @@
 //! States that cannot be written, or could not be read again.
 
-use raft_node::testing::Cluster;
 use raft_node::{Replicated, State};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::assert_fails;
+use crate::helpers::new_cluster;
 
 /// A state that cannot be decoded if its text is empty: the field is omitted, but has no default.
 #[derive(Default, Serialize, Deserialize)]
@@ -37,13 +37,13 @@ impl State for Notes {
 
 #[tokio::test]
 async fn an_undecodable_default_state_is_rejected_at_the_first_start() {
-    let started = Cluster::new(1).start(1, Replicated::<Note>::start).await;
+    let started = new_cluster(1).start(1, Replicated::<Note>::start).await;
     assert_fails(started, "missing field `text`");
 }
 
 #[tokio::test]
 async fn an_undecodable_state_fails_snapshots_and_backups_and_keeps_the_log() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let node = cluster.start(1, Replicated::<Notes>::start).await.unwrap();
     node.apply(String::new()).await.unwrap();
 
@@ -73,7 +73,7 @@ impl State for Deep {
 
 #[tokio::test]
 async fn too_deeply_nested_state_or_output_fails_without_stopping_the_node() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let node = cluster.start(1, Replicated::<Deep>::start).await.unwrap();
     node.apply(255).await.unwrap();
     cluster.snapshot().await.unwrap();

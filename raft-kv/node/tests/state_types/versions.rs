@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::sample_types::{DefaultZ, Point};
 use super::{Values, assert_fails};
-use crate::helpers::{SHORT_TIMEOUT, wait_for_some};
+use crate::helpers::{SHORT_TIMEOUT, new_cluster, wait_for_some};
 
 /// A sum whose versions each convert only the previous version.
 #[derive(Default, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl<const VERSION: u16> State for Sum<VERSION> {
 
 #[tokio::test]
 async fn an_upgrade_takes_a_snapshot_that_the_next_version_can_convert() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let first = cluster.start(1, Version::<1>::start).await.unwrap();
     first.apply(1).await.unwrap();
     cluster.snapshot().await.unwrap();
@@ -53,7 +53,7 @@ async fn an_upgrade_takes_a_snapshot_that_the_next_version_can_convert() {
 /// If the old commands stayed, a new member with version 3 would get commands of version 1.
 #[tokio::test]
 async fn a_new_version_removes_the_old_commands_from_the_log() {
-    let mut cluster = Cluster::new(1).without_snapshots();
+    let mut cluster = new_cluster(1).without_snapshots();
     cluster.configure(|config| config.snapshot_tail = 1000);
     let old = cluster.start(1, Version::<1>::start).await.unwrap();
     old.apply(1).await.unwrap();
@@ -88,7 +88,7 @@ async fn each_rolling_upgrade_removes_the_old_commands_on_all_members() {
         }
     }
 
-    let mut cluster = Cluster::new(3).without_snapshots();
+    let mut cluster = new_cluster(3).without_snapshots();
     cluster.configure(|config| config.snapshot_tail = 1000);
     let first = cluster.start_all(Version::<1>::start).await.unwrap();
     first[0].apply(1).await.unwrap();
@@ -99,13 +99,13 @@ async fn each_rolling_upgrade_removes_the_old_commands_on_all_members() {
 
 #[tokio::test]
 async fn the_next_version_restores_a_backup() {
-    let mut cluster = Cluster::new(1);
+    let mut cluster = new_cluster(1);
     let old = cluster.start(1, Version::<1>::start).await.unwrap();
     old.apply(1).await.unwrap();
     let backup = cluster.path().join("backup");
     old.backup(&backup).await.unwrap();
 
-    let mut restored = Cluster::new(1);
+    let mut restored = new_cluster(1);
     restored.restore(&backup).unwrap();
 
     let new = restored.start(1, Version::<2>::start).await.unwrap();
@@ -115,7 +115,7 @@ async fn the_next_version_restores_a_backup() {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_partial_rolling_upgrade_reports_no_disk_fault_and_can_be_rolled_back() {
-    let mut cluster = Cluster::new(3);
+    let mut cluster = new_cluster(3);
     let old = cluster.start_all(Version::<1>::start).await.unwrap();
     let new = cluster.restart(3, Version::<2>::start).await.unwrap();
     new.control()
