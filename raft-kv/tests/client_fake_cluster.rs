@@ -371,3 +371,32 @@ async fn the_request_for_a_backup_is_repeated_after_a_lost_connection() {
     let error = client(&cluster).backup().await.unwrap_err();
     assert!(error.to_string().contains("no operator here"), "{error}");
 }
+
+/// Tests run side by side, and a client must not take the cluster of another test for its own.
+#[tokio::test]
+async fn two_fake_clusters_have_different_ids() {
+    let mut ids = Vec::new();
+    for cluster in [FakeCluster::start(1).await, FakeCluster::start(1).await] {
+        let status = raw::status_with_header(&client(&cluster), &cluster.endpoints()[0]).await;
+        let (header, _) = status.unwrap();
+        ids.push(header.cluster);
+    }
+    assert_ne!(ids[0], ids[1]);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_stopped_fake_node_refuses_connections_but_keeps_its_port() {
+    let mut cluster = FakeCluster::start(1).await;
+    let address: std::net::SocketAddr = cluster.endpoints()[0].parse().unwrap();
+    cluster.stop(1);
+    // A connection could keep the port too, so let the listener end before the first attempt.
+    sleep(BRIEF_TIMEOUT).await;
+    crate::node_harness::wait_until(async || TcpStream::connect(address).await.is_err()).await;
+
+    let bound = tokio::net::TcpSocket::new_v4().unwrap().bind(address);
+    assert_eq!(bound.unwrap_err().kind(), std::io::ErrorKind::AddrInUse);
+
+    cluster.restart(1).await;
+    client(&cluster).put("a", "1").await.unwrap();
+}
