@@ -390,7 +390,8 @@ async fn a_stopped_fake_node_refuses_connections_but_keeps_its_port() {
     let mut cluster = FakeCluster::start(1).await;
     let address: std::net::SocketAddr = cluster.endpoints()[0].parse().unwrap();
     cluster.stop(1);
-    // A connection could keep the port too, so let the listener end before the first attempt.
+    // Let the listener end first. An accepted connection would also keep the port in use, and so
+    // hide a missing reservation.
     sleep(BRIEF_TIMEOUT).await;
     crate::node_harness::wait_until(async || TcpStream::connect(address).await.is_err()).await;
 
