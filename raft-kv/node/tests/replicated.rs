@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node::testing::ClusterError;
+use raft_node::testing::{Cluster, ClusterError};
 use raft_node::{
     Exit, Fatal, NodeConfig, NodeError, NodeId, NodeRole, Replicated, State, assert_convertible,
 };
@@ -309,7 +309,7 @@ async fn new_commands_are_accepted_only_after_the_last_node_is_upgraded() {
 #[tokio::test]
 async fn an_upgrade_keeps_the_accounts() -> Result<(), Box<dyn std::error::Error>> {
     // The new application reads the old state from a snapshot, or else the old commands.
-    for mut cluster in [new_cluster(3), new_cluster(3).without_snapshots()] {
+    for mut cluster in [Cluster::new(3), Cluster::new(3).without_snapshots()] {
         let old = cluster.start_all(Replicated::<v1::Bank>::start).await?;
         old[0]
             .apply(v1::Command::Deposit {

@@ -24,7 +24,7 @@ use super::compatibility_edge_cases::single_node;
 use super::json_client::{Etcd, b64, number};
 use crate::binary_harness::{assert_fails, command, finish, run};
 use crate::http;
-use crate::node_harness::{Nodes, restore_node, wait_until};
+use crate::node_harness::{Nodes, restore_node, wait_for_some, wait_until};
 
 fn error(etcd: &Etcd, path: &str, body: Value) -> String {
     let (_, response) = etcd.post(path, &body.to_string());
@@ -132,8 +132,12 @@ async fn members_are_added_before_their_nodes_run() {
     nodes.stop(3).await;
     wait_until(async || raw::overview(&client).await.voter_counts() == Some((3, 2))).await;
     let unhealthy = "etcdserver: unhealthy cluster";
-    // A stall may cause an election, and so another error for a while.
-    wait_until(async || rejected("add", json!({ "peerURLs": url(2) })) == unhealthy).await;
+    // A stall may cause an election, during which nobody decides on the request.
+    let reason = wait_for_some(async || {
+        let reason = rejected("add", json!({ "peerURLs": url(2) }));
+        (!reason.contains("no leader") && !reason.contains("timed out")).then_some(reason)
+    });
+    assert_eq!(reason.await, unhealthy);
     let with_short_timeout = etcd.http().with_header("Grpc-Timeout", "1S");
     let remove = || with_short_timeout.post("/v3/cluster/member/remove", r#"{"ID":2}"#);
     wait_until(async || block_in_place(remove).unwrap().text().contains(unhealthy)).await;
