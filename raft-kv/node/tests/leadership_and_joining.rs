@@ -111,6 +111,8 @@ async fn start_and_add_itself(
 #[tokio::test]
 async fn new_node_adds_itself_without_authentication() {
     let mut cluster = new_cluster(3);
+    // Avoid an election after a stall, which would leave the outcome of the request unknown.
+    cluster.configure(|config| config.election_timeout = Duration::from_secs(7));
     use_ports(&mut cluster);
     let nodes = cluster.start_all(CounterNode::start).await.unwrap();
     nodes[0].timeout(WAIT_TIMEOUT).apply(7).await.unwrap();
